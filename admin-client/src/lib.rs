@@ -1,4 +1,4 @@
-//! The Rust client of Roost's admin API: accounts, nodes, upgrades and backups.
+//! Rust client for Roost's admin API: accounts, nodes, upgrades and backups.
 
 use std::time::Duration;
 
@@ -21,35 +21,37 @@ use roost_proto::v1::Code;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Large enough for a status, which names every shard and replica.
+/// Maximum response size. Large enough for a status, which lists every shard and replica.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// How long the next chunk of a backup may take. The server tries several nodes for it.
+/// Timeout for the next chunk of a backup. The server makes several attempts to fetch it.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why an admin call failed.
+/// Error from an admin call.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
-    /// The server does not accept the admin token.
-    #[error("the server does not accept this admin token: {0}")]
+    /// The server rejected the admin token (`UNAUTHENTICATED`).
+    #[error("the server rejected the admin token: {0}")]
     Unauthenticated(ServerError),
-    /// The server rejected the call permanently.
+    /// The server rejected the call permanently. [`ServerError::code`] gives the cause.
     #[error("{0}")]
     Rejected(ServerError),
-    /// No server answered, no majority was available, or the server was busy. The same call may succeed later.
-    #[error("no server could carry out the call: {0}")]
+    /// No server responded, there was no quorum, or the server was busy. The same call may succeed
+    /// later.
+    #[error("no server could complete the call: {0}")]
     Unavailable(ServerError),
-    /// The server is broken.
-    #[error("the server failed: {0}")]
+    /// The server failed (`INTERNAL`).
+    #[error("internal server error: {0}")]
     Internal(ServerError),
-    /// The token or a server's address cannot be used.
+    /// The token or a server address is invalid, or the trusted certificates cannot be loaded.
     #[error("{0}")]
     Invalid(String),
 }
 
 impl AdminError {
-    /// The stable code and whether to retry; `None` if an argument was invalid.
+    /// Returns the server's error, with its stable code and `retryable` flag, or `None` for
+    /// [`AdminError::Invalid`].
     #[must_use]
     pub fn server_error(&self) -> Option<&ServerError> {
         match self {
@@ -82,28 +84,40 @@ impl From<RpcError> for AdminError {
     }
 }
 
-/// A client of the admin service, which each node serves on a port of its own, for its own host only. Each call tries the
-/// servers in turn. Every call is idempotent.
+/// Client for the admin service, which each node serves on a dedicated loopback port. Each call
+/// tries the servers in turn. Every call is idempotent.
+///
+/// # Common errors
+/// In addition to the errors that it lists, every call can fail with:
+///
+/// - [`AdminError::Unauthenticated`] if the token is wrong.
+/// - [`AdminError::Unavailable`] if no server can complete the call right now.
+/// - [`AdminError::Internal`] if the server fails.
+/// - [`AdminError::Invalid`] if the trusted certificates cannot be loaded.
 #[derive(Clone, Debug)]
 pub struct Admin {
     rpc: RpcClient,
 }
 
 impl Admin {
-    /// Opens no connection yet; each call opens its own.
+    /// Creates a client without connecting. Each call opens its own connection.
     ///
     /// # Errors
-    /// When there is no server, a server's address is invalid, or the token cannot be sent in a header.
+    /// [`AdminError::Invalid`] if `servers` is empty, contains an invalid address or mixes TLS and
+    /// plaintext, or if `token` is not a valid header value.
     pub fn new(servers: Vec<String>, token: &str) -> Result<Self, AdminError> {
         let rpc =
             RpcClient::new(&servers).map_err(|error| AdminError::Invalid(error.to_string()))?;
         let rpc = rpc
             .authorization(&format!("Bearer {token}"))
-            .ok_or_else(|| AdminError::Invalid("the admin token is not plain text".to_owned()))?;
+            .ok_or_else(|| {
+                AdminError::Invalid("the admin token is not a valid header value".to_owned())
+            })?;
         Ok(Self { rpc })
     }
 
-    /// Trusts these `https://` servers, instead of those with a certificate of the operating system's authorities.
+    /// Sets the trust policy for `https://` servers. The default is the operating system's
+    /// certificate authorities.
     #[must_use]
     pub fn trust(self, trust: Trust) -> Self {
         Self {
@@ -111,10 +125,13 @@ impl Admin {
         }
     }
 
-    /// Adds a device. The first device also creates the account. A repeated call with the same key gives the same answer.
+    /// Adds a device with a 32-byte key. The first device also creates the account. A retry with
+    /// the same key returns the same response.
     ///
     /// # Errors
-    /// When a device of this name has another key, or the call fails.
+    /// [`AdminError::Rejected`] with `ALREADY_EXISTS` if a device with this name has a different
+    /// key, `TOO_MANY_DEVICES` if the account has 32 devices, or `INVALID` if the user id, name or
+    /// key is malformed.
     pub async fn add_device(
         &self,
         user: &str,
@@ -132,10 +149,12 @@ impl Admin {
         .await
     }
 
-    /// Removes a device, which then no longer keeps entries in the queue. Succeeds if the device does not exist.
+    /// Removes a device, so that the queue no longer retains entries for it. Succeeds if the device
+    /// does not exist.
     ///
     /// # Errors
-    /// When the account does not exist, or the call fails.
+    /// [`AdminError::Rejected`] with `NOT_FOUND` if the account does not exist, or `INVALID` if the
+    /// user id or name is malformed.
     pub async fn remove_device(&self, user: &str, name: &str) -> Result<(), AdminError> {
         let request = RemoveDeviceRequest {
             user: user.to_owned(),
@@ -148,10 +167,11 @@ impl Admin {
         .map(drop)
     }
 
-    /// Removes an account with its queue. Succeeds if the account was removed before.
+    /// Removes an account and its queue. Succeeds if the account was already removed.
     ///
     /// # Errors
-    /// When the account never existed, or the call fails.
+    /// [`AdminError::Rejected`] with `NOT_FOUND` if the account never existed, or `INVALID` if the
+    /// user id is malformed.
     pub async fn remove_account(&self, user: &str) -> Result<(), AdminError> {
         let request = RemoveAccountRequest {
             user: user.to_owned(),
@@ -163,10 +183,12 @@ impl Admin {
         .map(drop)
     }
 
-    /// Ends an account's sessions and rejects new ones, or allows them again.
+    /// Suspends an account, which closes its sessions and rejects new ones, or lifts the
+    /// suspension.
     ///
     /// # Errors
-    /// When the account does not exist, or the call fails.
+    /// [`AdminError::Rejected`] with `NOT_FOUND` if the account does not exist, or `INVALID` if the
+    /// user id is malformed.
     pub async fn suspend_account(&self, user: &str, suspended: bool) -> Result<(), AdminError> {
         let request = SuspendAccountRequest {
             user: user.to_owned(),
@@ -179,10 +201,13 @@ impl Admin {
         .map(drop)
     }
 
-    /// Gives or withdraws a token of a service, or sets its webhook, and returns what the service has then. Without a change it only reads.
+    /// Grants or revokes a token of a service account, or sets its webhook, and returns the
+    /// resulting state. Without a change, it only reads the state.
     ///
     /// # Errors
-    /// When the name is not that of a service, the webhook is not allowed, or the call fails.
+    /// [`AdminError::Rejected`] with `INVALID` if the name is not valid for a service account or
+    /// the webhook URL is not allowed, `NOT_FOUND` if the service account does not exist, or
+    /// `QUEUE_FULL` if it already has 16 tokens.
     pub async fn change_service(
         &self,
         service: &str,
@@ -201,7 +226,8 @@ impl Admin {
     /// Removes the registration lock of an account.
     ///
     /// # Errors
-    /// When the account does not exist, or the call fails.
+    /// [`AdminError::Rejected`] with `NOT_FOUND` if the account does not exist, or `INVALID` if the
+    /// user id is malformed.
     pub async fn unlock_account(&self, user: &str) -> Result<(), AdminError> {
         let request = UnlockAccountRequest {
             user: user.to_owned(),
@@ -213,11 +239,12 @@ impl Admin {
         .map(drop)
     }
 
-    /// Passes everything that the cluster stores about a user to `each`, row by row. If the server fails midway, `each` has
-    /// seen only some of the rows.
+    /// Streams all data that the cluster stores about a user to `on_row`. If the server fails
+    /// midway, `on_row` has received only some of the rows.
     ///
     /// # Errors
-    /// When the account does not exist, or the call fails.
+    /// [`AdminError::Rejected`] with `NOT_FOUND` if the account does not exist, or `INVALID` if the
+    /// user id is malformed.
     pub async fn export_account(
         &self,
         user: &str,
@@ -241,10 +268,11 @@ impl Admin {
         Ok(())
     }
 
-    /// Passes each account to `each` as it arrives. If the server fails midway, `each` has seen only some of the accounts.
+    /// Streams all accounts to `on_account`. If the server fails midway, `on_account` has received
+    /// only some of them.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Only the [common errors](Self#common-errors).
     pub async fn list_accounts(
         &self,
         mut on_account: impl FnMut(Account),
@@ -264,10 +292,10 @@ impl Admin {
         Ok(())
     }
 
-    /// The cluster's state as one of its nodes sees it.
+    /// Returns the cluster status as seen by one of its nodes.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Only the [common errors](Self#common-errors).
     pub async fn status(&self) -> Result<StatusResponse, AdminError> {
         self.call(StatusRequest {}, async |mut client, request| {
             client.status(request).await
@@ -275,11 +303,16 @@ impl Admin {
         .await
     }
 
-    /// Changes what a node is used for. Returns the node's id. The cluster moves replicas and leaderships afterwards, which
-    /// [`Admin::status`] shows.
+    /// Sets the state of a node and returns its id. The cluster then moves replicas and leaders in
+    /// the background; [`Admin::status`] shows the progress.
     ///
     /// # Errors
-    /// When the call fails, the node's replicas could not go anywhere, or a shard needs the disk that is declared lost.
+    /// [`AdminError::Rejected`] with:
+    ///
+    /// - `NOT_FOUND` if no node has this name or id.
+    /// - `INVALID` if several nodes have this name, or `state` is unspecified.
+    /// - `FORBIDDEN` if the node's replicas have nowhere to move, or if the node is declared lost
+    ///   while it still responds or a shard needs its disk.
     pub async fn set_node_state(&self, node: &str, state: NodeState) -> Result<String, AdminError> {
         let request = SetNodeStateRequest {
             node: node.to_owned(),
@@ -289,10 +322,12 @@ impl Admin {
         Ok(self.call_set_node_state(request).await?.node)
     }
 
-    /// What each shard with a replica on this node would lose with the node's disk. Changes nothing.
+    /// Returns the data that each shard with a replica on this node would lose with the node's
+    /// disk. This is a dry run.
     ///
     /// # Errors
-    /// When the call fails.
+    /// [`AdminError::Rejected`] with `NOT_FOUND` if no node has this name or id, or `INVALID` if
+    /// several nodes have this name.
     pub async fn preview_node_loss(&self, node: &str) -> Result<Vec<ShardLoss>, AdminError> {
         let request = SetNodeStateRequest {
             node: node.to_owned(),
@@ -312,11 +347,14 @@ impl Admin {
         .await
     }
 
-    /// Lets a shard whose majority is lost for good continue with the data of one node. The cluster rejects the lost nodes from then
-    /// on. While the answer says `is_under_way`, call again.
+    /// Recovers a shard that has permanently lost its quorum, using the data of one node. The
+    /// cluster rejects the lost nodes from then on. Repeat the call while the response has
+    /// `in_progress` set.
     ///
     /// # Errors
-    /// When the call fails, a lost node answers, or another replica of the shard might return.
+    /// [`AdminError::Rejected`] with `FORBIDDEN` if a lost node still responds or another replica
+    /// of the shard might return, `NOT_FOUND` if a node or the surviving replica is not found, or
+    /// `INVALID` if a node name is ambiguous.
     pub async fn recover_shard(
         &self,
         request: RecoverShardRequest,
@@ -327,10 +365,10 @@ impl Admin {
         .await
     }
 
-    /// Starts no new moves of replicas, or lets them start again.
+    /// Pauses or resumes the start of new replica moves.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Only the [common errors](Self#common-errors).
     pub async fn pause_moves(&self, paused: bool) -> Result<(), AdminError> {
         self.call(PauseMovesRequest { paused }, async |mut client, request| {
             client.pause_moves(request).await
@@ -339,10 +377,11 @@ impl Admin {
         .map(drop)
     }
 
-    /// Activates the highest feature level that all nodes understand, and returns it.
+    /// Activates the highest feature level that all nodes support, and returns it.
     ///
     /// # Errors
-    /// When some node is behind the others, or the call fails.
+    /// [`AdminError::Rejected`] with `FORBIDDEN` if a node is down or supports a lower level than
+    /// the others.
     pub async fn finish_upgrade(&self) -> Result<u32, AdminError> {
         let finished = self.call(FinishUpgradeRequest {}, async |mut client, request| {
             client.finish_upgrade(request).await
@@ -350,10 +389,11 @@ impl Admin {
         Ok(finished.await?.active_level)
     }
 
-    /// Ends the token of this client. Each node writes the new one to its data directory.
+    /// Revokes this client's admin token. Each node writes the new token to its data directory.
     ///
     /// # Errors
-    /// When the call fails. If an answer was lost, the token has ended, and the error is [`AdminError::Unauthenticated`].
+    /// Only the [common errors](Self#common-errors). If a response is lost, the token is already
+    /// revoked, and the retry fails with [`AdminError::Unauthenticated`].
     pub async fn rotate_token(&self) -> Result<(), AdminError> {
         self.call(RotateTokenRequest {}, async |mut client, request| {
             client.rotate_token(request).await
@@ -362,10 +402,11 @@ impl Admin {
         .map(drop)
     }
 
-    /// Freezes the states of all user shards for a backup.
+    /// Takes a backup snapshot of all user shards.
     ///
     /// # Errors
-    /// When a shard has no leader, or the call fails.
+    /// [`AdminError::Unavailable`] if a shard has no leader, or changes its leader during the
+    /// snapshot.
     pub async fn begin_backup(&self) -> Result<BackupSnapshot, AdminError> {
         self.call(BeginBackupRequest {}, async |mut client, request| {
             client.begin_backup(request).await
@@ -373,10 +414,11 @@ impl Admin {
         .await
     }
 
-    /// Begins to read a frozen state, or a file.
+    /// Starts reading a shard snapshot or a file.
     ///
     /// # Errors
-    /// When the file has been deleted (`NOT_FOUND`), or the call fails.
+    /// [`AdminError::Rejected`] with `NOT_FOUND` if the file was deleted, or `INVALID` if the
+    /// snapshot's node id is malformed.
     pub async fn read_backup(
         &self,
         part: read_backup_request::Part,
@@ -389,10 +431,11 @@ impl Admin {
         .map(BackupChunks)
     }
 
-    /// Records that the backup of the cut with this time is complete.
+    /// Records that the backup of a snapshot is complete. `time_ms` is the snapshot's time, in
+    /// milliseconds since the Unix epoch.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Only the [common errors](Self#common-errors).
     pub async fn finish_backup(&self, time_ms: u64) -> Result<(), AdminError> {
         self.call(
             FinishBackupRequest { time_ms },
@@ -418,12 +461,16 @@ impl Admin {
 pub struct BackupChunks(Streaming<BackupChunk>);
 
 impl BackupChunks {
-    /// The next chunk; `None` after the last.
+    /// Returns the next chunk, or `None` after the last.
     ///
     /// # Errors
-    /// When the part cannot be read to its end.
+    /// - [`AdminError::Unavailable`] if no chunk arrives within 60 s, the connection drops, or the
+    ///   node that holds the snapshot is unreachable.
+    /// - [`AdminError::Rejected`] with `NOT_DELIVERED` if no node can read the file.
+    /// - [`AdminError::Internal`] if the node fails to read the snapshot.
     pub async fn next(&mut self) -> Result<Option<Bytes>, AdminError> {
-        let timed_out = |_| ServerError::new(Code::Unavailable, "the server sends no more chunks");
+        let timed_out =
+            |_| ServerError::new(Code::Unavailable, "timed out waiting for the next chunk");
         let chunk = tokio::time::timeout(CHUNK_TIMEOUT, self.0.message()).await;
         let chunk = chunk
             .map_err(timed_out)?

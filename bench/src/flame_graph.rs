@@ -1,7 +1,7 @@
-//! Flame graphs of the nodes under load: which functions use processor time, or allocate memory.
+//! Flame graphs of the nodes under load, showing CPU time or allocations per function.
 //!
-//! perf samples the nodes while a row is measured. `flamegraph.pl`, which Debian ships with a profiler for Perl, draws
-//! the samples. Both use processor time, so the figures of such a run are not kept.
+//! perf samples the nodes during a scenario, and `flamegraph.pl`, which Debian ships with a Perl
+//! profiler, renders the samples. Both consume CPU, so the results of a profiled run are not saved.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,28 +13,28 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 const FLAMEGRAPH_SCRIPT: &str = "/usr/share/perl5/Devel/NYTProf/flamegraph.pl";
-/// Samples per second on each processor. Odd, so that sampling does not coincide with a timer.
+/// Samples per second per CPU. Odd, to avoid sampling in lockstep with a timer.
 const SAMPLE_FREQUENCY: &str = "199";
-/// Allocations per sample. Odd, so that sampling does not coincide with the allocations of one message.
+/// Allocations per sample. Odd, to avoid sampling in lockstep with the per-message allocations.
 const ALLOCATIONS_PER_SAMPLE: &str = "997";
-/// perf's name for the place in the binary where memory is allocated. Rust and C++ share one allocator.
+/// Name of the perf probe on the binary's allocation function. Rust and C++ share one allocator.
 const ALLOCATION_PROBE: &str = "roost_bench:allocation";
-/// Bytes of stack recorded with each sample, to find the callers.
+/// Unwinding method, and the bytes of stack recorded per sample.
 const CALL_GRAPH: &str = "dwarf,16384";
 
-/// A flame graph to be drawn.
+/// A requested flame graph.
 #[derive(Clone, Debug)]
 pub(crate) struct FlameGraph {
     pub(crate) svg: PathBuf,
     pub(crate) kind: ProfileKind,
 }
 
-/// What a flame graph counts.
+/// The resource that a flame graph profiles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum ProfileKind {
-    /// Processor time.
+    /// CPU time.
     Processor,
-    /// The number of allocations.
+    /// Number of allocations.
     Allocations,
 }
 
@@ -48,7 +48,7 @@ impl FlameGraph {
     /// Starts sampling the nodes.
     ///
     /// # Errors
-    /// When perf is not installed or not permitted.
+    /// Fails if perf is not installed or lacks permission.
     pub(crate) fn record(&self, nodes: &[u32]) -> Result<Recording> {
         let mut perf = Command::new("perf");
         perf.args(["record", "--quiet", "--call-graph", CALL_GRAPH]);
@@ -58,7 +58,7 @@ impl FlameGraph {
             }
             ProfileKind::Allocations => {
                 probe_allocations(nodes)?;
-                // With the period in each sample, the kernel would take every single allocation.
+                // If samples included the period, the kernel would sample every allocation.
                 perf.args([
                     "--event",
                     ALLOCATION_PROBE,
@@ -73,25 +73,25 @@ impl FlameGraph {
         perf.arg("--output")
             .arg(self.perf_data_path())
             .stdout(Stdio::null());
-        let perf = perf.spawn().context("cannot start perf")?;
+        let perf = perf.spawn().context("failed to start perf")?;
         let flame = self.clone();
         Ok(Recording { perf, flame })
     }
 
-    /// The file that perf writes.
+    /// Returns the path of perf's output file.
     fn perf_data_path(&self) -> PathBuf {
         self.svg.with_extension("perf")
     }
 }
 
 impl Recording {
-    /// Stops perf and draws its samples.
+    /// Stops perf and renders its samples.
     ///
     /// # Errors
-    /// When perf has no samples, or the graph cannot be drawn.
+    /// Fails if there are no samples or rendering fails.
     pub(crate) fn render(mut self, scenario: &str) -> Result<()> {
         let pid = Pid::from_child(&self.perf);
-        kill_process(pid, Signal::INT).context("perf has ended early")?;
+        kill_process(pid, Signal::INT).context("perf exited early")?;
         self.perf.wait()?;
         remove_probes();
         let mut script = Command::new("perf")
@@ -106,54 +106,60 @@ impl Recording {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()?;
-        let samples = script.stdout.take().context("its output is piped")?;
+        let samples = script.stdout.take().context("stdout is piped")?;
         let stacks = fold_stacks(BufReader::new(samples))?;
-        ensure!(script.wait()?.success(), "perf cannot read its recording");
-        ensure!(!stacks.is_empty(), "perf has recorded no samples");
+        ensure!(
+            script.wait()?.success(),
+            "perf failed to read its recording"
+        );
+        ensure!(!stacks.is_empty(), "perf recorded no samples");
         std::fs::remove_file(self.flame.perf_data_path())?;
         let resource = match self.flame.kind {
-            ProfileKind::Processor => "processor time",
+            ProfileKind::Processor => "CPU time",
             ProfileKind::Allocations => "allocations",
         };
-        let title = format!("Row {scenario}: {resource} of all nodes");
+        let title = format!("Scenario {scenario}: {resource} of all nodes");
         let mut renderer = Command::new(FLAMEGRAPH_SCRIPT)
             .args(["--minwidth", "2", "--width", "1600", "--title", &title])
             .stdin(Stdio::piped())
             .stdout(File::create(&self.flame.svg)?)
             .spawn()
-            .with_context(|| format!("cannot start {FLAMEGRAPH_SCRIPT}"))?;
-        let mut stdin = renderer.stdin.take().context("its input is piped")?;
+            .with_context(|| format!("failed to start {FLAMEGRAPH_SCRIPT}"))?;
+        let mut stdin = renderer.stdin.take().context("stdin is piped")?;
         for (stack, count) in stacks {
             writeln!(stdin, "{stack} {count}")?;
         }
         drop(stdin);
-        ensure!(renderer.wait()?.success(), "the graph could not be drawn");
+        ensure!(
+            renderer.wait()?.success(),
+            "failed to render the flame graph"
+        );
         Ok(())
     }
 }
 
 impl Drop for Recording {
     fn drop(&mut self) {
-        // perf may have ended before.
+        // perf may have exited already.
         let _ = self.perf.kill();
         let _ = self.perf.wait();
         remove_probes();
     }
 }
 
-/// Adds a kernel probe for each allocation of the nodes, which run the same binary.
+/// Adds a kernel probe that fires on every allocation. All nodes run the same binary.
 fn probe_allocations(nodes: &[u32]) -> Result<()> {
-    // A killed run may have left a probe.
+    // A killed run may have left a probe behind.
     remove_probes();
-    let node = nodes.first().context("no node runs")?;
+    let node = nodes.first().context("no node is running")?;
     let binary = std::fs::read_link(format!("/proc/{node}/exe"))?;
     let mut probe = Command::new("perf");
     probe.args(["probe", "--quiet", "--exec"]).arg(binary);
     probe.arg("--add").arg(format!("{ALLOCATION_PROBE}=malloc"));
-    let status = probe.status().context("cannot start perf")?;
+    let status = probe.status().context("failed to start perf")?;
     ensure!(
         status.success(),
-        "perf cannot probe allocations; be root, and measure a release build"
+        "perf failed to probe allocations; run as root and use a release build"
     );
     Ok(())
 }
@@ -161,15 +167,15 @@ fn probe_allocations(nodes: &[u32]) -> Result<()> {
 fn remove_probes() {
     let mut command = Command::new("perf");
     command.args(["probe", "--quiet", "--del", "roost_bench:*"]);
-    // There may be no probe.
+    // The probe may not exist.
     let _ = command.stderr(Stdio::null()).status();
 }
 
-/// The function where a task begins. Its callers are the runtime, the same for all tasks, so they are left out.
+/// Entry point of a task. Its callers are runtime frames common to all tasks, so they are omitted.
 const TASK_ENTRY: &str = "tokio::runtime::task::raw::poll";
 
-/// Counts equal stacks, each written from its outermost function to its innermost. For each sample perf prints the name
-/// of the thread, then a line for each function from the innermost, then an empty line.
+/// Counts identical stacks, each keyed from outermost to innermost frame. For each sample, perf
+/// prints the thread name, one line per frame (innermost first), and a blank line.
 fn fold_stacks(script: impl BufRead) -> Result<BTreeMap<String, u64>> {
     let mut stacks = BTreeMap::new();
     let mut frames: Vec<String> = Vec::new();

@@ -1,4 +1,4 @@
-//! The generator processes of one measurement, as the coordinator sees them.
+//! The coordinator's handle to the generator processes of one measurement.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -11,16 +11,16 @@ use tokio::sync::mpsc;
 use crate::load::{Event, Job, Load, Order, Outcome};
 use crate::target::Target;
 
-/// Time-out for opening all sessions of a job.
+/// Timeout for opening all sessions of a job.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time-out for the counts of all generators.
+/// Timeout for all generators to report their results.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Generators that do one job together. Dropping the fleet kills them.
+/// Generators that share one job. Dropping the fleet kills them.
 pub(crate) struct Fleet {
     generators: Vec<Generator>,
     events: mpsc::UnboundedReceiver<(usize, Result<Event>)>,
-    /// Completed messages, by generator.
+    /// Completed messages per generator.
     progress: Vec<u64>,
 }
 
@@ -30,10 +30,10 @@ struct Generator {
 }
 
 impl Fleet {
-    /// Starts the load in at most `processes` processes, and returns when all its sessions are open.
+    /// Starts the load in at most `processes` processes, and waits until all sessions are open.
     ///
     /// # Errors
-    /// When a generator fails or takes too long.
+    /// Fails if a generator fails or times out.
     pub(crate) async fn start(target: &Target, load: Load, processes: u32) -> Result<Self> {
         let (sink, events) = mpsc::unbounded_channel();
         let mut generators = Vec::new();
@@ -54,14 +54,14 @@ impl Fleet {
         let opened = fleet.collect_from_each(|event| matches!(event, Event::Ready).then_some(()));
         tokio::time::timeout(READY_TIMEOUT, opened)
             .await
-            .context("the sessions took too long to open")??;
+            .context("timed out opening the sessions")??;
         Ok(fleet)
     }
 
-    /// Does a load that has an end, in one process.
+    /// Runs a finite load to completion in a single process.
     ///
     /// # Errors
-    /// When the generator fails, or the load takes longer than `within`.
+    /// Fails if the generator fails or the load takes longer than `timeout`.
     pub(crate) async fn run_to_completion(
         target: &Target,
         load: Load,
@@ -74,7 +74,7 @@ impl Fleet {
         fleet.stop().await.map(drop)
     }
 
-    /// The ids of the processes.
+    /// Returns the generators' process IDs.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.generators
             .iter()
@@ -82,8 +82,10 @@ impl Fleet {
             .collect()
     }
 
+    /// Sends an order to all generators.
+    ///
     /// # Errors
-    /// When a generator has ended.
+    /// Fails if a generator has exited.
     pub(crate) async fn broadcast(&mut self, order: Order) -> Result<()> {
         let line = serde_json::to_string(&order)? + "\n";
         for generator in &mut self.generators {
@@ -92,10 +94,11 @@ impl Fleet {
         Ok(())
     }
 
-    /// Lets the job run for `time`. Every second `each` gets the elapsed time and the number of messages done.
+    /// Runs the job for `duration`. Calls `on_progress` every second with the elapsed time and the
+    /// number of completed messages.
     ///
     /// # Errors
-    /// When a generator fails.
+    /// Fails if a generator fails.
     pub(crate) async fn run_for(
         &mut self,
         duration: Duration,
@@ -115,10 +118,10 @@ impl Fleet {
         }
     }
 
-    /// Waits until the job is finished.
+    /// Waits for the job to finish.
     ///
     /// # Errors
-    /// When a generator fails, or the job takes longer than `within`.
+    /// Fails if a generator fails or the job takes longer than `timeout`.
     pub(crate) async fn wait_finished(
         &mut self,
         timeout: Duration,
@@ -133,15 +136,18 @@ impl Fleet {
                 _ = ticker.tick() => on_progress(start.elapsed(), self.progress.iter().sum()),
                 event = self.next_event() => remaining -= usize::from(matches!(event?, Event::Finished)),
             }
-            ensure!(start.elapsed() < timeout, "not finished within {timeout:?}");
+            ensure!(
+                start.elapsed() < timeout,
+                "job did not finish within {timeout:?}"
+            );
         }
         Ok(())
     }
 
-    /// Stops the job, and returns the sum of all counts.
+    /// Stops the job and returns the combined results.
     ///
     /// # Errors
-    /// When a generator fails.
+    /// Fails if a generator fails.
     pub(crate) async fn stop(mut self) -> Result<Outcome> {
         self.broadcast(Order::Stop).await?;
         let outcomes = self.collect_from_each(|event| match event {
@@ -150,13 +156,13 @@ impl Fleet {
         });
         let outcomes = tokio::time::timeout(OUTCOME_TIMEOUT, outcomes)
             .await
-            .context("a generator did not report its counts")??;
+            .context("timed out waiting for a generator's results")??;
         let mut total = Outcome::default();
         outcomes.iter().for_each(|outcome| total.merge(outcome));
         Ok(total)
     }
 
-    /// Waits until each generator has sent an event that `wanted` accepts.
+    /// Waits until every generator has sent an event that `extract` accepts.
     async fn collect_from_each<T>(
         &mut self,
         extract: impl Fn(Event) -> Option<T>,
@@ -170,7 +176,7 @@ impl Fleet {
 
     async fn next_event(&mut self) -> Result<Event> {
         let Some((n, event)) = self.events.recv().await else {
-            bail!("all generators have ended");
+            bail!("all generators have exited");
         };
         let event = event.with_context(|| format!("generator {n}"))?;
         match event {
@@ -188,16 +194,16 @@ impl Generator {
         job: &Job,
         events: mpsc::UnboundedSender<(usize, Result<Event>)>,
     ) -> Result<Self> {
-        let binary = std::env::current_exe().context("cannot find the path of this program")?;
+        let binary = std::env::current_exe().context("failed to locate the current executable")?;
         let mut child = Command::new(binary)
             .arg("worker")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
-            .context("cannot start a generator")?;
-        let mut stdin = child.stdin.take().context("its input is piped")?;
-        let stdout = child.stdout.take().context("its output is piped")?;
+            .context("failed to start a generator")?;
+        let mut stdin = child.stdin.take().context("stdin is piped")?;
+        let stdout = child.stdout.take().context("stdout is piped")?;
         stdin
             .write_all((serde_json::to_string(job)? + "\n").as_bytes())
             .await?;
@@ -206,7 +212,7 @@ impl Generator {
             loop {
                 let event = match lines.next_line().await {
                     Ok(Some(line)) => serde_json::from_str(&line).map_err(Into::into),
-                    Ok(None) => Err(anyhow::anyhow!("ended; its standard error says why")),
+                    Ok(None) => Err(anyhow::anyhow!("exited; see its standard error output")),
                     Err(error) => Err(error.into()),
                 };
                 let is_closed = event.is_err();

@@ -1,4 +1,5 @@
-//! Latencies from a microsecond to an hour, with three significant digits. They can be sent to another process and added.
+//! Latency histograms from one microsecond to one hour, with three significant digits. They can be
+//! serialized and merged across processes.
 
 use std::time::Duration;
 
@@ -6,21 +7,21 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 const SIGNIFICANT_DIGITS: u8 = 3;
-/// An hour: longer than any run.
+/// One hour, which is longer than any run.
 const MICROS_MAX: u64 = 3_600_000_000;
 
-/// A distribution of latencies in microseconds. Between processes it is sent as [`Counts`].
+/// A latency distribution in microseconds, serialized as [`Counts`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(from = "Counts", into = "Counts")]
 pub(crate) struct Latencies(Histogram<u64>);
 
-/// Each value that occurred, and how often.
+/// Recorded values and their counts.
 type Counts = Vec<(u64, u64)>;
 
 impl Default for Latencies {
     fn default() -> Self {
         let empty = Histogram::new_with_bounds(1, MICROS_MAX, SIGNIFICANT_DIGITS);
-        Self(empty.expect("these bounds are allowed"))
+        Self(empty.expect("the histogram range is valid"))
     }
 }
 
@@ -53,7 +54,7 @@ impl Latencies {
         self.0.is_empty()
     }
 
-    /// The latency in milliseconds that this share of all messages does not exceed.
+    /// Returns the latency at the given quantile, in milliseconds.
     pub(crate) fn quantile_ms(&self, quantile: f64) -> f64 {
         self.0.value_at_quantile(quantile) as f64 / 1000.0
     }

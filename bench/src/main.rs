@@ -1,13 +1,15 @@
-//! The load generator, which measures Roost from outside.
+//! Black-box load generator and benchmark for Roost.
 //!
-//! `bench run` is the coordinator. For each row ([`scenarios`], as [`plan`] says) it starts an empty cluster of real node
-//! processes ([`roost`]), has generator processes ([`generators`], [`load`]) load it, and reads the operating system's
-//! counters for the nodes ([`window`], [`procfs`]). [`flame_graph`] shows which functions use the resources. [`baselines`] are
-//! other systems under the same loads, each through its own protocol ([`wire`]). The results ([`measurements`]) are
-//! medians, kept together with the value of each run; [`report`] shows them, and [`tables`] writes them into the documents.
+//! `bench run` is the coordinator. For each scenario ([`scenarios`], configured by [`plan`]), it
+//! starts an empty cluster of real node processes ([`roost`]), applies load from generator
+//! processes ([`generators`], [`load`]), and reads the nodes' OS counters ([`window`], [`procfs`]).
+//! [`flame_graph`] attributes resource usage to functions. [`baselines`] runs other systems under
+//! the same loads, each over its own protocol ([`wire`]). Results ([`measurements`]) are medians,
+//! stored with the value of each run; [`report`] displays them, and [`tables`] writes them into the
+//! documentation.
 //!
-//! The program never links the node, and uses the machine for nothing else meanwhile. Its own processor time is among
-//! the figures, because it shares the machine with the system that it measures.
+//! The benchmark never links the node, and runs nothing else on the machine while measuring. It
+//! reports its own CPU time too, because it shares the machine with the system under test.
 
 mod baselines;
 mod flame_graph;
@@ -41,7 +43,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Parser)]
-#[command(name = "bench", about = "Measures Roost under load")]
+#[command(name = "bench", about = "Benchmark Roost under load")]
 struct Args {
     #[command(subcommand)]
     command: Command,
@@ -49,31 +51,31 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Measure rows, one after the other.
+    /// Run scenarios sequentially.
     Run(Box<RunArgs>),
-    /// Run as a generator that reads its job from standard input. `run` starts it.
+    /// Run as a generator that reads its job from standard input. Spawned by `run`.
     #[command(hide = true)]
     Worker,
 }
 
 #[derive(clap::Args)]
 struct RunArgs {
-    /// Which rows to measure; all rows by default.
+    /// Scenarios to run. Defaults to all.
     #[arg(long = "row", value_delimiter = ',', ignore_case = true)]
     rows: Vec<Scenario>,
-    /// Add the figures to this file.
+    /// Merge the results into this file.
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Also write all figures of that file as a page with plots.
+    /// Also render all results in the JSON file as an HTML page with charts.
     #[arg(long, requires = "json")]
     html: Option<PathBuf>,
-    /// Also measure other systems, in turn with Roost, where their packages are installed.
+    /// Also measure the baseline systems that are installed, interleaved with Roost.
     #[arg(long)]
     peers: bool,
-    /// Measure only these systems, by their names in the figures; Roost's is `roost`.
+    /// Measure only these systems, named as in the results (`roost` for Roost).
     #[arg(long = "system", value_delimiter = ',', requires = "peers")]
     systems: Vec<String>,
-    /// Write the figures of bench/measured.json as tables into this document, and measure nothing.
+    /// Write the results in bench/measured.json into this document as tables, without measuring.
     #[arg(long, value_name = "DOCUMENT", num_args = 0..=1, default_missing_value = "docs/PERFORMANCE.md")]
     table: Option<PathBuf>,
     #[command(flatten)]
@@ -97,14 +99,14 @@ fn main() -> ExitCode {
     }
 }
 
-/// Raises the limit of open files for the generators, which inherit it: each session is an open file.
+/// Raises the open file limit. Generators inherit it and need one file descriptor per session.
 fn raise_open_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let limit = Rlimit {
         current: maximum,
         maximum,
     };
-    // If the limit stays too low, opening a connection reports it.
+    // If the limit stays too low, the error surfaces when a connection is opened.
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
@@ -116,14 +118,14 @@ fn coordinator_runtime() -> Result<tokio::runtime::Runtime> {
 }
 
 fn generator_runtime() -> Result<tokio::runtime::Runtime> {
-    // As the client library does.
+    // Use the same crypto provider as the client library.
     drop(Arc::unwrap_or_clone(crypto_provider()).install_default());
     Ok(tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?)
 }
 
-/// Ends early on a signal, so that the processes that it has started end, too.
+/// Returns early on a signal, so that child processes are stopped too.
 async fn run_until_signal(run: impl Future<Output = Result<()>>) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -149,8 +151,8 @@ async fn run(args: &RunArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs each system once in turn, and then all of them again, so that a slow drift of the machine affects all systems
-/// alike. Figures are saved after each run, so that an early end keeps them.
+/// Interleaves the runs of all systems, so that slow drift in machine performance affects them
+/// equally. Saves results after each run, so that they survive an early exit.
 async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
     let (plan, runs) = (&args.plan, args.plan.runs(scenario));
     let baselines = Baseline::ALL.into_iter();

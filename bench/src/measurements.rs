@@ -1,4 +1,4 @@
-//! What was measured: kept as a JSON array of `{row, system, metric, value, unit, runs}`.
+//! Benchmark results, stored as a JSON array of `{row, system, metric, value, unit, runs}`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,30 +7,30 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-/// The name of Roost among the measured systems.
+/// Roost's system name in the results.
 pub(crate) const ROOST: &str = "roost";
-/// The same with encrypted clients.
+/// System name for Roost with TLS clients.
 pub(crate) const ROOST_TLS: &str = "roost-tls";
 
-/// One metric of a system in a row: the median of its runs.
+/// One metric of a system in a scenario: the median of its runs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Measurement {
-    /// The name of the row: `A`, `B` and so on.
+    /// The scenario's letter: `A`, `B` and so on.
     pub(crate) row: String,
     /// The name of the measured system.
     pub(crate) system: String,
-    /// What was measured.
+    /// The name of the metric.
     pub(crate) metric: String,
     /// The median, in `unit`.
     pub(crate) value: f64,
     /// The unit of all values.
     pub(crate) unit: String,
-    /// The value of each run, in the order of the runs. They show the noise.
+    /// The value of each run, in run order. These show the noise.
     pub(crate) runs: Vec<f64>,
 }
 
-/// What one run of a row measured, in the order in which it is printed.
+/// The metrics of one run of a scenario, in print order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Run(Vec<(String, &'static str, f64)>);
 
@@ -40,13 +40,13 @@ impl Run {
         self.0.push((metric.into(), unit, value));
     }
 
-    /// The value of a metric.
+    /// Returns the value of a metric.
     pub(crate) fn get(&self, metric: &str) -> Option<f64> {
         let found = self.0.iter().find(|(name, _, _)| name == metric);
         found.map(|(_, _, value)| *value)
     }
 
-    /// Adds all metrics of another run, with `prefix` before their names.
+    /// Adds all metrics of another run, prepending `prefix` to their names.
     pub(crate) fn extend(&mut self, prefix: &str, other: Self) {
         let prefixed = other
             .0
@@ -56,7 +56,7 @@ impl Run {
     }
 }
 
-/// The measurements of a system in a row, from its runs.
+/// Summarizes a system's runs of a scenario.
 pub(crate) fn summarize(scenario: &str, system: &str, runs: &[Run]) -> Vec<Measurement> {
     let mut order: Vec<(&str, &str)> = Vec::new();
     let mut values: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
@@ -78,7 +78,7 @@ pub(crate) fn summarize(scenario: &str, system: &str, runs: &[Run]) -> Vec<Measu
     order.into_iter().map(measurement).collect()
 }
 
-/// The middle value, or the mean of the two middle values. NaN if there are no values.
+/// Returns the median, or NaN if there are no values.
 pub(crate) fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -90,7 +90,7 @@ pub(crate) fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// The measurement of a metric, if there is one.
+/// Returns the measurement of a metric, if any.
 pub(crate) fn find<'a>(
     all: &'a [Measurement],
     scenario: &str,
@@ -102,18 +102,18 @@ pub(crate) fn find<'a>(
     })
 }
 
-/// Writes these measurements into the file, in place of older ones of the same row and system. Returns all measurements
-/// of the file.
+/// Merges measurements into the file, replacing older ones for the same scenario and system.
+/// Returns all measurements in the file.
 ///
 /// # Errors
-/// When the file has another format, or cannot be written.
+/// Fails if the file is malformed or cannot be written.
 pub(crate) fn merge(file: &Path, new: &[Measurement]) -> Result<Vec<Measurement>> {
     let path = file.display();
     let mut all: Vec<Measurement> = match fs::read(file) {
         Ok(bytes) => serde_json::from_slice(&bytes)
             .with_context(|| format!("{path} does not contain measurements"))?,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-        Err(error) => return Err(error).with_context(|| format!("cannot read {path}")),
+        Err(error) => return Err(error).with_context(|| format!("failed to read {path}")),
     };
     all.retain(|old| {
         !new.iter()
@@ -122,7 +122,7 @@ pub(crate) fn merge(file: &Path, new: &[Measurement]) -> Result<Vec<Measurement>
     all.extend_from_slice(new);
     all.sort_by(|a, b| (&a.row, &a.system).cmp(&(&b.row, &b.system)));
     let text = serde_json::to_string_pretty(&all)? + "\n";
-    fs::write(file, text).with_context(|| format!("cannot write {path}"))?;
+    fs::write(file, text).with_context(|| format!("failed to write {path}"))?;
     Ok(all)
 }
 

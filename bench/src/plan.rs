@@ -1,42 +1,42 @@
-//! Which rows there are, and how they are measured, as said on the command line.
+//! The scenarios, and the command-line options that control how they are measured.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::flame_graph::{FlameGraph, ProfileKind};
 
-/// The rows that can be measured.
+/// The benchmark scenarios.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 #[value(rename_all = "UPPER")]
 pub(crate) enum Scenario {
-    /// Accepting messages for offline users.
+    /// offline-accept: accepting messages for offline users.
     A,
-    /// Routing between nodes, both sides online.
+    /// online-delivery: routing between nodes, with both sides online.
     B,
-    /// Idle sessions.
+    /// idle-sessions: the cost of idle sessions.
     C,
-    /// Reconnect storm.
+    /// reconnect-storm: many users reconnect at the same time.
     D,
-    /// Deliveries while a node dies.
+    /// failover: deliveries during a node failure.
     E,
-    /// Growth: what a message costs as queues, users, shards and bodies grow.
+    /// scaling: cost per message as queues, users, shards and bodies grow.
     F,
-    /// Recovery: a restart with much data.
+    /// cold-restart: a restart with a large data set.
     G,
-    /// A cluster at rest.
+    /// idle-cluster: the cost of an idle cluster.
     H,
-    /// Fairness: messages beside a flood by another user.
+    /// fairness: message latency during a flood by another user.
     I,
-    /// Joining: three nodes become six over much data.
+    /// scale-out: growing from three to six nodes with a large data set.
     J,
-    /// Groups of 10, 100 and 1,000.
+    /// groups: groups of 10, 100 and 1,000 members.
     K,
-    /// Files: uploads, downloads, and messages beside them.
+    /// files: uploads, downloads, and their effect on messages.
     L,
 }
 
 impl Scenario {
-    /// The name in tables.
+    /// Returns the letter used in tables.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::A => "A",
@@ -55,34 +55,36 @@ impl Scenario {
     }
 }
 
-/// The options of all rows.
+/// Options shared by all scenarios.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Plan {
-    /// Shorter and smaller: one run of each row, rough figures.
+    /// Run each scenario once, shorter and smaller, for rough results.
     #[arg(long)]
     pub(crate) quick: bool,
-    /// How often each row is measured, each time with an empty cluster; the figure is the median. 3 by default, for row I 5.
+    /// Runs per scenario, each on an empty cluster; the result is the median. Defaults to 3, or 5
+    /// for fairness (I).
     #[arg(long)]
     runs: Option<usize>,
     /// Number of generator processes.
     #[arg(long, default_value_t = 1)]
     pub(crate) processes: u32,
-    /// Messages in flight for each sender in closed loop.
+    /// Messages in flight per sender in closed loop.
     #[arg(long, default_value_t = 50)]
     pub(crate) window: usize,
-    /// Number of shards of the cluster.
+    /// Number of shards in the cluster.
     #[arg(long, default_value_t = 16)]
     pub(crate) shards: u32,
-    /// Encrypt clients (TLS). The figures are those of `roost-tls`, beside those without TLS.
+    /// Connect clients over TLS. Results are recorded separately, as `roost-tls`.
     #[arg(long, conflicts_with = "peers")]
     pub(crate) tls: bool,
-    /// Row A: bytes of a body.
+    /// Body size in bytes for offline-accept (A).
     #[arg(long, default_value_t = 256, conflicts_with = "peers")]
     pub(crate) body_bytes: usize,
-    /// Rows A and B: draw the nodes' work as a flame graph (SVG). This costs processor time, so no figures are kept.
+    /// Write a flame graph (SVG) of the nodes for offline-accept (A) or online-delivery (B).
+    /// Profiling uses CPU, so results are not saved.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["json", "peers"])]
     flame: Option<PathBuf>,
-    /// What the flame graph counts.
+    /// The resource that the flame graph profiles.
     #[arg(
         long,
         value_name = "WHAT",
@@ -90,11 +92,11 @@ pub(crate) struct Plan {
         default_value = "processor"
     )]
     flame_of: ProfileKind,
-    /// Row G: GiB of bodies on each node when all nodes are killed, in ascending order; 1 and 5 by default. All nodes
-    /// share one disk.
+    /// GiB of bodies per node at each restart in cold-restart (G), in ascending order. Defaults to
+    /// 1 and 5. All nodes share one disk.
     #[arg(long, value_delimiter = ',')]
     recover_gib: Vec<u64>,
-    /// Directory for the data and logs of clusters; emptied before each run, and after each successful run.
+    /// Directory for cluster data and logs. Emptied before each run and after each successful run.
     #[arg(long, default_value = "target/bench")]
     pub(crate) data: PathBuf,
 }
@@ -117,7 +119,7 @@ impl Plan {
         Duration::from_secs(if self.quick { 4 } else { 15 })
     }
 
-    /// The directory of Roost's clusters.
+    /// Returns the directory for Roost clusters.
     pub(crate) fn cluster_dir(&self) -> PathBuf {
         self.data.join("cluster")
     }

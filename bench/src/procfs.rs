@@ -1,28 +1,29 @@
-//! The operating system's counters: processor time, memory and written bytes of processes, and bytes on loopback.
+//! OS counters: CPU time, memory and disk writes of processes, and loopback traffic.
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-/// `USER_HZ`: the unit of times in `/proc/PID/stat` on every Linux that Rust's standard library supports.
+/// `USER_HZ`, the time unit in `/proc/PID/stat` on every Linux that Rust's standard library
+/// supports.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// The resources that some processes have used since they started.
+/// Resource usage of a set of processes since they started.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
-    /// User and kernel time of all threads, including those that have ended.
+    /// User and kernel time of all threads, including those that have exited.
     pub(crate) cpu: Duration,
-    /// Resident memory now.
+    /// Current resident memory.
     pub(crate) memory_bytes: u64,
-    /// Bytes sent to the disk, without those that were deleted before they reached it.
+    /// Bytes written to disk, excluding data deleted before writeback.
     pub(crate) written_bytes: u64,
 }
 
-/// The sum over these processes.
+/// Returns the total usage of the given processes.
 ///
 /// # Errors
-/// When one of the processes has ended.
+/// Fails if one of the processes has exited.
 pub(crate) fn usage(pids: &[u32]) -> Result<Usage> {
     pids.iter().try_fold(Usage::default(), |sum, pid| {
         let process = process_usage(*pid).with_context(|| format!("process {pid}"))?;
@@ -39,13 +40,14 @@ fn process_usage(pid: u32) -> Result<Usage> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
     Ok(Usage {
-        cpu: parse_cpu_time(&stat).context("no times in stat")?,
+        cpu: parse_cpu_time(&stat).context("no CPU times in stat")?,
         memory_bytes: parse_field(&status, "VmRSS:").context("no VmRSS in status")? * 1024,
         written_bytes: parse_written_bytes(&io).context("no write_bytes in io")?,
     })
 }
 
-/// Reads the 14th and 15th field. They are counted behind the command's name, which may contain any character.
+/// Parses fields 14 and 15. Counting starts after the command name, which may contain any
+/// character.
 fn parse_cpu_time(stat: &str) -> Option<Duration> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);
@@ -75,7 +77,7 @@ fn parse_field(text: &str, name: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// Bytes that all processes have sent over the loopback interface, including headers.
+/// Returns the bytes that all processes have sent over loopback, including headers.
 pub(crate) fn loopback_bytes() -> Result<u64> {
     let devices = fs::read_to_string("/proc/net/dev")?;
     let lo = devices
@@ -87,7 +89,7 @@ pub(crate) fn loopback_bytes() -> Result<u64> {
         .context("no loopback interface in /proc/net/dev")
 }
 
-/// Bytes in MiB.
+/// Converts bytes to MiB.
 pub(crate) fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }

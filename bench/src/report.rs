@@ -1,5 +1,5 @@
-//! The measurements for people: as lines of text, and as one HTML page with a bar for each system and metric, and a tick
-//! for each run.
+//! Human-readable results: plain text, and an HTML page with a bar per system and metric and a tick
+//! mark per run.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -14,7 +14,7 @@ const BAR_HEIGHT: u32 = 14;
 const STYLE: &str = "body{font:14px sans-serif;margin:2em;max-width:70em}td{padding:2px 10px;vertical-align:middle}\
                      td.n{text-align:right;white-space:nowrap}h2{margin-top:1.5em}caption{text-align:left}";
 
-/// Prints a line for each measurement.
+/// Prints one line per measurement.
 #[allow(clippy::print_stdout, reason = "this is the output")]
 pub(crate) fn print(measured: &[Measurement]) {
     for measurement in measured {
@@ -35,13 +35,13 @@ pub(crate) fn print(measured: &[Measurement]) {
     }
 }
 
-/// Writes the page.
+/// Writes the HTML page.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the file cannot be written.
 pub(crate) fn write(file: &Path, measurements: &[Measurement]) -> Result<()> {
     fs::write(file, render_page(measurements))
-        .with_context(|| format!("cannot write {}", file.display()))
+        .with_context(|| format!("failed to write {}", file.display()))
 }
 
 fn render_page(measurements: &[Measurement]) -> String {

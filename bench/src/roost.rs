@@ -1,4 +1,4 @@
-//! Roost under test: three node processes with the shipped configuration, and the resources that they use.
+//! Roost under test: three node processes with the default configuration, and their resource usage.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,23 +12,24 @@ use crate::plan::Plan;
 use crate::target::Target;
 use crate::users::{self, Users};
 
-/// The environment variable that names the binary under test.
+/// Environment variable with the path of the binary under test.
 const BINARY_ENV: &str = "ROOST_BIN";
-/// The metric that counts the syncs of a node's write-ahead log.
+/// Metric that counts the syncs of a node's write-ahead log.
 const SYNCS_METRIC: &str = "roost_storage_sync_latency_seconds_count";
-/// Time for a node to stop on request, before it is killed.
+/// Time that a node gets to stop gracefully before it is killed.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// Time-out until the nodes are ready. It is long, because row G measures a start over much data.
+/// Timeout for the nodes to become ready. It is long because cold-restart measures startup with a
+/// large data set.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
-/// Nodes of a cluster, unless more join it.
+/// Initial number of nodes in a cluster.
 pub(crate) const NODES: u16 = 3;
-/// Settings for loads that few users send.
+/// Settings that disable rate limits, for loads sent by only a few users.
 const UNLIMITED: &str = "[session]\nmessages_per_second = 0\nbytes_per_second = 0\n";
-/// How long the certificate for clients is valid.
+/// Validity period of the certificate presented to clients.
 const CERTIFICATE_DAYS: u32 = 30;
 
-/// A cluster that exists for one run. Dropping it kills the nodes and leaves their data and logs, so that a failure can
-/// be investigated. The next run removes them.
+/// A cluster that lives for one run. Dropping it kills the nodes but keeps their data and logs for
+/// debugging. The next run removes them.
 pub(crate) struct Roost {
     pub(crate) cluster: Cluster,
     directory: PathBuf,
@@ -36,26 +37,27 @@ pub(crate) struct Roost {
 }
 
 impl Roost {
-    /// Starts an empty cluster, in which users may send without a limit. Deletes what is in its directory.
+    /// Starts an empty cluster without per-user rate limits, after clearing its directory.
     ///
     /// # Errors
-    /// When no binary is named, or the cluster does not become ready.
+    /// Fails if no binary is specified or the cluster does not become ready.
     pub(crate) async fn start(plan: &Plan, shards: u32) -> Result<Self> {
         Self::start_with(plan, shards, UNLIMITED).await
     }
 
-    /// The same with these settings instead, as TOML.
+    /// Starts an empty cluster with the given TOML settings instead.
     ///
     /// # Errors
-    /// As [`Roost::start`].
+    /// Same as [`Roost::start`].
     pub(crate) async fn start_with(plan: &Plan, shards: u32, toml: &str) -> Result<Self> {
         Self::start_initial_nodes(plan, shards, toml, NODES).await
     }
 
-    /// As [`Roost::start`], with room for more nodes, up to `nodes` in all, that are not started yet.
+    /// Like [`Roost::start`], but also prepares spare nodes, up to `nodes` in total, without
+    /// starting them.
     ///
     /// # Errors
-    /// As [`Roost::start`].
+    /// Same as [`Roost::start`].
     pub(crate) async fn start_with_spare_nodes(
         plan: &Plan,
         shards: u32,
@@ -67,7 +69,7 @@ impl Roost {
     async fn start_initial_nodes(plan: &Plan, shards: u32, toml: &str, nodes: u16) -> Result<Self> {
         let directory = plan.cluster_dir();
         let binary = std::env::var_os(BINARY_ENV)
-            .with_context(|| format!("{BINARY_ENV} must name the roost binary to measure"))?;
+            .with_context(|| format!("{BINARY_ENV} must be set to the roost binary to measure"))?;
         if directory.exists() {
             fs::remove_dir_all(&directory)?;
         }
@@ -104,7 +106,7 @@ impl Roost {
         nodes.filter(|node| node.pid().is_some())
     }
 
-    /// The addresses for administrators of the nodes that run.
+    /// Returns the admin URLs of the running nodes.
     pub(crate) fn admin_urls(&self) -> Vec<String> {
         self.running().map(Node::admin_url).collect()
     }
@@ -122,41 +124,41 @@ impl Roost {
     /// Creates accounts.
     ///
     /// # Errors
-    /// When an account cannot be created.
+    /// Fails if an account cannot be created.
     pub(crate) async fn add_users(&self, users: Users) -> Result<()> {
         users::add(&self.admin_urls(), &self.cluster.admin_token()?, users).await
     }
 
-    /// The number of replicas of each message.
+    /// Returns the replication factor.
     pub(crate) fn replicas(&self) -> f64 {
         f64::from(NODES)
     }
 
-    /// The syncs of all nodes' write-ahead logs since they started.
+    /// Returns the total number of write-ahead log syncs on all nodes since they started.
     ///
     /// # Errors
-    /// When a node does not answer.
+    /// Fails if a node does not respond.
     pub(crate) async fn syncs(&self) -> Result<f64> {
         self.sum_metric(SYNCS_METRIC).await
     }
 
-    /// The sum of a metric of all nodes.
+    /// Returns the sum of a metric across all nodes.
     ///
     /// # Errors
-    /// When a node does not answer, or does not have the metric.
+    /// Fails if a node does not respond or lacks the metric.
     pub(crate) async fn sum_metric(&self, name: &str) -> Result<f64> {
         let mut sum = 0.0;
         for node in self.running() {
             sum += parse_metric(&node.get("/metrics").await?.body, name)
-                .with_context(|| format!("{} has no {name}", node.name()))?;
+                .with_context(|| format!("{} has no metric {name}", node.name()))?;
         }
         Ok(sum)
     }
 
-    /// Bytes of all files of all nodes.
+    /// Returns the total size of all nodes' files, in bytes.
     ///
     /// # Errors
-    /// When the directory cannot be read.
+    /// Fails if the directory cannot be read.
     pub(crate) fn disk_bytes(&self) -> Result<u64> {
         directory_bytes(&self.directory)
     }
@@ -164,7 +166,7 @@ impl Roost {
     /// Stops the nodes and removes their data.
     ///
     /// # Errors
-    /// When the nodes cannot be stopped.
+    /// Fails if the nodes cannot be stopped.
     pub(crate) async fn stop(mut self) -> Result<()> {
         self.cluster.stop(STOP_GRACE_PERIOD).await?;
         fs::remove_dir_all(&self.directory)?;

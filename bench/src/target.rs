@@ -1,18 +1,18 @@
-//! What a load and its measurement need to know of a running system.
+//! Description of a running system, for applying load and measuring it.
 
 use std::path::PathBuf;
 
 use crate::wire::Protocol;
 
-/// The servers under test: a cluster of Roost, or a rival.
+/// The servers under test: a Roost cluster or a baseline.
 pub(crate) struct Target {
-    /// The name among the measured systems.
+    /// System name in the results.
     pub(crate) name: &'static str,
-    /// The protocol of a rival. `None`: Roost's own.
+    /// Protocol of a baseline, or `None` for Roost's native protocol.
     pub(crate) baseline_protocol: Option<Protocol>,
-    /// URLs of Roost, `host:port` of others.
+    /// URLs for Roost, `host:port` for baselines.
     pub(crate) servers: Vec<String>,
-    /// The certificate of Roost's servers, as a PEM file. `None`: without TLS.
+    /// PEM file with the certificate of Roost's servers, or `None` for plaintext.
     pub(crate) certificate: Option<PathBuf>,
     pub(crate) pids: Vec<u32>,
 }

@@ -1,4 +1,4 @@
-//! The accounts of a run. Users are numbers, and everything about a user is derived from the number.
+//! Benchmark accounts. Each user is a number, from which all of the user's attributes are derived.
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -12,15 +12,16 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::progress;
 
-/// Calls in flight while accounts are added: enough for many accounts in one proposal of each shard.
+/// Concurrent calls while adding accounts: enough to batch many accounts into each shard's
+/// proposals.
 const ADD_CONCURRENCY: usize = 256;
-/// Accounts between two progress messages.
+/// Accounts added between progress messages.
 const ACCOUNTS_PER_PROGRESS_LINE: u32 = 50_000;
-/// The numbers of sending users start here, those of receiving users at 0.
+/// First user number for senders. Receivers start at 0.
 pub(crate) const FIRST_SENDER: u32 = 50_000_000;
-/// The number that the first device of an account gets.
+/// Number assigned to an account's first device.
 pub(crate) const DEVICE: u32 = 1;
-/// The prefix that makes a user's number a phone number.
+/// Prefix that turns a user number into a phone number.
 const PREFIX: &str = "+1555";
 const KEY_BYTES: usize = 32;
 
@@ -40,7 +41,7 @@ impl Users {
         self.first..self.first + self.count
     }
 
-    /// Divides the users into parts of about the same size, none of them empty.
+    /// Splits the users into non-empty parts of roughly equal size.
     pub(crate) fn split(self, parts: u32) -> Vec<Self> {
         let parts = parts.clamp(1, self.count.max(1));
         let start = |part: u32| self.first + self.count * part / parts;
@@ -50,24 +51,25 @@ impl Users {
     }
 }
 
-/// The user's phone number.
+/// Returns the user's phone number.
 pub(crate) fn name(user: u32) -> String {
     format!("{PREFIX}{user:08}")
 }
 
-/// The user with this phone number; `None` if the number is not from a run.
+/// Returns the user with this phone number, or `None` if it is not a benchmark user.
 pub(crate) fn number(name: &str) -> Option<u32> {
     name.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// The key of the user's device. Not a secret: the cluster exists for one run, on the loopback interface.
+/// Returns the user's device key. Not a secret: the cluster lives for one run and listens only on
+/// loopback.
 pub(crate) fn key(user: u32) -> Bytes {
     let mut key = [0x5a; KEY_BYTES];
     key[..4].copy_from_slice(&user.to_be_bytes());
     Bytes::copy_from_slice(&key)
 }
 
-/// What the user's device logs in with.
+/// Returns the login credentials of the user's device.
 pub(crate) fn credentials(user: u32) -> Credentials {
     Credentials {
         user: name(user),
@@ -82,7 +84,7 @@ pub(crate) async fn add(servers: &[String], token: &str, users: Users) -> Result
     add_with(servers, token, users, |user| (name(user), key(user))).await
 }
 
-/// The same with these names and keys. The calls are spread over all nodes.
+/// Like [`add`], but `account` supplies the names and keys. Calls are spread across all nodes.
 pub(crate) async fn add_with(
     servers: &[String],
     token: &str,
@@ -93,7 +95,8 @@ pub(crate) async fn add_with(
         .iter()
         .map(|server| Ok(Endpoint::from_shared(server.clone())?.connect_lazy()))
         .collect::<Result<_>>()?;
-    // A connection may have only few open calls until its first one has shown the token. Adding a user again changes nothing.
+    // A connection is limited to a few concurrent calls until its first call has presented the
+    // token. Adding a user is idempotent.
     if let Some(first) = users.iter().next() {
         for channel in &channels {
             add_one(channel, token, account(first)).await?;
@@ -129,10 +132,13 @@ async fn add_one(channel: &Channel, token: &str, (user, key): (String, Bytes)) -
     let device = admin
         .add_device(request)
         .await
-        .with_context(|| format!("cannot add user {user}"))?
+        .with_context(|| format!("failed to add user {user}"))?
         .into_inner()
         .device;
-    ensure!(device == DEVICE, "a new account's first device is {device}");
+    ensure!(
+        device == DEVICE,
+        "unexpected first device {device} for a new account"
+    );
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! One measurement under load: warm-up, then a window in which everything is counted.
+//! One measurement under load: a warm-up followed by a measurement window.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::procfs::{self, Usage};
 use crate::progress;
 use crate::target::Target;
 
-/// A system under load that is warm.
+/// A warmed-up system under load.
 pub(crate) struct Window<'a> {
     scenario: &'a str,
     target: &'a Target,
@@ -21,22 +21,22 @@ pub(crate) struct Window<'a> {
     fleet: Fleet,
 }
 
-/// What was counted in the window.
+/// The results of a measurement window.
 pub(crate) struct WindowResult {
-    /// The figures that all systems have.
+    /// Metrics common to all systems.
     pub(crate) run: Run,
     pub(crate) outcome: Outcome,
-    /// Bytes that the system has written to disk.
+    /// Bytes that the system wrote to disk.
     pub(crate) written_bytes: u64,
-    /// The system's memory at the end.
+    /// The system's memory usage at the end of the window.
     pub(crate) memory_bytes: u64,
 }
 
 impl<'a> Window<'a> {
-    /// Starts the load, and returns after the warm-up.
+    /// Starts the load and waits for the warm-up to finish.
     ///
     /// # Errors
-    /// When a generator fails.
+    /// Fails if a generator fails.
     pub(crate) async fn open(
         scenario: &'a str,
         target: &'a Target,
@@ -54,10 +54,10 @@ impl<'a> Window<'a> {
         })
     }
 
-    /// Measures, and stops the load.
+    /// Measures, then stops the load.
     ///
     /// # Errors
-    /// When a generator or a server fails, or no message was done.
+    /// Fails if a generator or server fails, or no message completed.
     pub(crate) async fn measure(mut self) -> Result<WindowResult> {
         let pids = &self.target.pids;
         let (before, own_before) = (procfs::usage(pids)?, own_cpu(&self.fleet)?);
@@ -77,7 +77,7 @@ impl<'a> Window<'a> {
         let elapsed = start.elapsed().as_secs_f64();
         let outcome = self.fleet.stop().await?;
         flame.map_or(Ok(()), |recording| recording.render(self.scenario))?;
-        ensure!(outcome.done > 0, "no message was done in {elapsed:.0} s");
+        ensure!(outcome.done > 0, "no message completed in {elapsed:.0} s");
 
         let messages = outcome.done as f64;
         let cpu = (after.cpu - before.cpu).as_secs_f64();
@@ -118,7 +118,7 @@ fn log_progress(scenario: &str, target: &Target, before: &Usage, time: Duration,
     progress::log(scenario, &message);
 }
 
-/// Processor time of the generators and of this process.
+/// Returns the CPU time of the generators and this process.
 fn own_cpu(fleet: &Fleet) -> Result<Duration> {
     let mut pids = fleet.pids();
     pids.push(std::process::id());

@@ -1,6 +1,6 @@
-//! Calls to the accounts service, each from a chosen network address.
+//! Calls to the accounts service from a chosen source address.
 //!
-//! The client library hides which calls were repeated. Tests that count answers use this module instead.
+//! The client library hides retries, so tests that count responses use this module instead.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -25,24 +25,24 @@ use tonic::{Request, Response, Status};
 
 use crate::test_cluster::{Servers, poll_until};
 
-/// Time-out of one call. A node tries for 10 s to reach the leader of a shard.
+/// Timeout for a single call. A node spends up to 10 s trying to reach a shard's leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Limit until any node answers a call, including the recovery from a fault.
+/// Timeout for any node to respond to a call, including recovery from a fault.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The final answer to a call: the result, or the code of the rejection.
+/// The final outcome of a call: its result or the rejection code.
 pub type CallResult<T> = Result<T, Code>;
 
 type Stub = AccountsClient<Channel>;
 
-/// A caller of the accounts service. It asks one node after the other.
+/// A client for the accounts service that calls the nodes round-robin.
 #[derive(Clone, Debug)]
 pub struct Accounts {
     nodes: Vec<Endpoint>,
     next_node: Arc<AtomicUsize>,
 }
 
-/// A request for a PIN that a node has accepted.
+/// A PIN request that a node has accepted.
 #[derive(Clone)]
 pub struct PinRequest {
     /// The phone number, as a user id.
@@ -57,10 +57,10 @@ impl fmt::Debug for PinRequest {
 }
 
 impl Accounts {
-    /// A caller with this network address.
+    /// Creates a client with the given source address.
     ///
     /// # Errors
-    /// When the nodes' certificate cannot be read.
+    /// Fails if the nodes' certificate cannot be read.
     pub fn new(servers: &Servers, from: IpAddr) -> Result<Self> {
         let nodes = servers.endpoints()?.into_iter();
         let nodes = nodes.map(|node| node.local_address(Some(from)));
@@ -70,7 +70,8 @@ impl Accounts {
         })
     }
 
-    /// Requests a PIN once. `None` if there is no answer: the text message may be sent nevertheless.
+    /// Requests a PIN without retrying. Returns `None` if there is no response, in which case the
+    /// SMS may still have been sent.
     pub async fn request_pin(&self, phone: &str) -> Option<CallResult<PinRequest>> {
         let secret = Credentials::generate_key();
         let request = RequestPinRequest {
@@ -86,10 +87,11 @@ impl Accounts {
         }))
     }
 
-    /// Enters a PIN for a new device. The call is repeated until there is an answer, and counts as one try.
+    /// Submits a PIN for a new device. Retries until there is a response; the retries count as one
+    /// attempt.
     ///
     /// # Errors
-    /// When no node answers in time.
+    /// Fails if no node responds in time.
     pub async fn verify_pin(
         &self,
         request: &PinRequest,
@@ -110,10 +112,10 @@ impl Accounts {
         self.call_with_retry(call).await
     }
 
-    /// Adds a device with a code. The call is repeated until there is an answer.
+    /// Adds a device using a link code. Retries until there is a response.
     ///
     /// # Errors
-    /// When no node answers in time.
+    /// Fails if no node responds in time.
     pub async fn link_device(
         &self,
         user: &str,
@@ -132,10 +134,10 @@ impl Accounts {
         self.call_with_retry(call).await
     }
 
-    /// A code with which one device can join the account of `by`.
+    /// Creates a code for linking one device to the account of `credentials`.
     ///
     /// # Errors
-    /// When no node answers in time.
+    /// Fails if no node responds in time.
     pub async fn create_link_code(&self, credentials: &Credentials) -> Result<CallResult<String>> {
         let call = async |mut client: Stub| {
             let request = authenticated_request(CreateLinkCodeRequest {}, credentials)?;
@@ -145,10 +147,10 @@ impl Accounts {
         Ok(response.map(|link| link.code))
     }
 
-    /// The devices of the account of `by`.
+    /// Lists the devices in the account of `credentials`.
     ///
     /// # Errors
-    /// When no node answers in time.
+    /// Fails if no node responds in time.
     pub async fn list_devices(
         &self,
         credentials: &Credentials,
@@ -161,10 +163,10 @@ impl Accounts {
         Ok(response.map(|list| list.devices))
     }
 
-    /// Removes a device from the account of `by`.
+    /// Removes a device from the account of `credentials`.
     ///
     /// # Errors
-    /// When no node answers in time.
+    /// Fails if no node responds in time.
     pub async fn remove_device(
         &self,
         credentials: &Credentials,
@@ -183,14 +185,15 @@ impl Accounts {
         &self,
         call: impl AsyncFn(Stub) -> Result<Response<T>, Status>,
     ) -> Result<CallResult<T>> {
-        let description = "an answer of the accounts service";
+        let description = "a response from the accounts service";
         poll_until(RESPONSE_TIMEOUT, description, async || {
             Ok(self.call_once(&call).await)
         })
         .await
     }
 
-    /// Asks the next node once. `None` if it cannot answer now, or its answer was lost.
+    /// Calls the next node once. Returns `None` if the node is temporarily unavailable or its
+    /// response was lost.
     async fn call_once<T>(
         &self,
         call: &impl AsyncFn(Stub) -> Result<Response<T>, Status>,
@@ -201,12 +204,13 @@ impl Accounts {
             let channel = node.connect().await.ok()?;
             Some(call(AccountsClient::new(channel)).await)
         };
-        // A paused node accepts connections and does not go on.
+        // A paused node accepts connections but never responds.
         match timeout(CALL_TIMEOUT, attempt).await.ok()?? {
             Ok(response) => Some(Ok(response.into_inner())),
             Err(status) => {
                 let error = decode_error(&status)?;
-                // TOO_MANY_REQUESTS is about the caller, so other nodes give the same answer.
+                // TOO_MANY_REQUESTS applies to the caller, so other nodes would respond the same
+                // way.
                 let is_final = !error.retryable || error.code() == Code::TooManyRequests;
                 is_final.then(|| Err(error.code()))
             }
@@ -214,12 +218,13 @@ impl Accounts {
     }
 }
 
-/// A request with the credentials of a device.
+/// Builds a request authenticated with a device's credentials.
 fn authenticated_request<T>(message: T, credentials: &Credentials) -> Result<Request<T>, Status> {
     let key = STANDARD.encode(&credentials.key);
     let login = STANDARD.encode(format!("{}/{}:{key}", credentials.user, credentials.device));
     let header = format!("Basic {login}").parse();
-    let header = header.map_err(|_| Status::internal("the credentials are no header"))?;
+    let header =
+        header.map_err(|_| Status::internal("the credentials are not a valid header value"))?;
     let mut request = Request::new(message);
     request.metadata_mut().insert("authorization", header);
     Ok(request)

@@ -1,4 +1,4 @@
-//! Writes backups of a lab, and restores them, with the command line.
+//! Backs up and restores a test cluster through the command line.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,14 +9,14 @@ use roost_local::Node;
 use crate::cli::{self, Cli, Output};
 use crate::test_cluster::TestCluster;
 
-/// A repository for backups, with its key.
+/// A backup repository and its key.
 #[derive(Clone, Debug)]
 pub struct Backups {
-    /// Calls to the lab's cluster.
+    /// Command-line client for the test cluster.
     pub cli: Cli,
-    /// At first a directory of the lab.
+    /// Location of the repository, initially a directory of the test cluster.
     pub location: String,
-    /// The file with the key.
+    /// Path of the key file.
     pub key_file: PathBuf,
 }
 
@@ -24,7 +24,7 @@ impl Backups {
     /// Creates a repository with a new key.
     ///
     /// # Errors
-    /// When there is no binary to test, or no room for files.
+    /// Fails if the binary under test is missing or the disk is full.
     pub async fn create(cluster: &TestCluster) -> Result<Self> {
         let cli = Cli::new(&cluster.local, cluster.directory())?;
         let directory = tempfile::tempdir_in(cluster.directory())?.keep();
@@ -46,21 +46,21 @@ impl Backups {
         Ok(backups)
     }
 
-    /// Runs a command that takes a repository and a key, such as `backup verify`, with further
+    /// Runs a command that takes a repository and a key, such as `backup verify`, with additional
     /// options.
     ///
     /// # Errors
-    /// When it does not start or does not end in time.
+    /// Fails if the command cannot be started or times out.
     pub async fn run(&self, command: &[&str], options: &[&str]) -> Result<Output> {
         let key_file = self.key_file.display().to_string();
         let args = [command, &[&self.location, "--key-file", &key_file], options].concat();
         self.cli.run(&args).await
     }
 
-    /// Runs `roost restore` with the settings of a node that does not run.
+    /// Runs `roost restore` with the configuration of a stopped node.
     ///
     /// # Errors
-    /// As [`Backups::run`].
+    /// See [`Backups::run`].
     pub async fn restore(&self, node: &Node, options: &[&str]) -> Result<Output> {
         node.write_config()?;
         let config = node.config_file().display().to_string();

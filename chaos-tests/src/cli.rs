@@ -1,4 +1,4 @@
-//! Runs the `roost` command line as people and scripts do.
+//! Runs the `roost` CLI the way users and scripts do.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::test_cluster::{binary, with_timeout};
 
-/// Limit for a call that has no other limit.
+/// Default timeout for a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Exit code: success.
@@ -23,16 +23,16 @@ pub const OK: i32 = 0;
 pub const REJECTED: i32 = 1;
 /// Exit code: internal error.
 pub const INTERNAL: i32 = 2;
-/// Exit code: the time ran out.
+/// Exit code: timeout.
 pub const TIMED_OUT: i32 = 4;
-/// Exit code: wrong use of the command.
+/// Exit code: usage error.
 pub const USAGE: i32 = 64;
-/// Exit code: no server, or no majority.
+/// Exit code: no server is reachable, or there is no quorum.
 pub const UNAVAILABLE: i32 = 69;
-/// Exit code: credentials are missing or not accepted.
+/// Exit code: missing or invalid credentials.
 pub const CREDENTIALS: i32 = 77;
 
-/// How to call `roost`: servers, credentials and admin token.
+/// Configuration for invoking `roost`: servers, credentials and admin token.
 #[derive(Clone, Debug)]
 pub struct Cli {
     binary: PathBuf,
@@ -44,10 +44,10 @@ pub struct Cli {
     env: Vec<(String, String)>,
 }
 
-/// The result of a call.
+/// The result of a finished command.
 #[derive(Clone, Debug)]
 pub struct Output {
-    /// The exit code; -1 if a signal ended the process.
+    /// The exit code, or -1 if the process was killed by a signal.
     pub code: i32,
     /// Standard output.
     pub stdout: String,
@@ -56,10 +56,11 @@ pub struct Output {
 }
 
 impl Cli {
-    /// Calls to any node of a cluster, with credentials in `directory` and the cluster's admin token.
+    /// Targets any node of a cluster, with credentials in `directory` and the cluster's admin
+    /// token.
     ///
     /// # Errors
-    /// When there is no binary to test.
+    /// Fails if the binary under test is missing.
     pub fn new(cluster: &Cluster, directory: &Path) -> Result<Self> {
         let token = cluster.node(1).admin_token_file();
         Self::from_servers(
@@ -70,10 +71,11 @@ impl Cli {
         )
     }
 
-    /// Calls to these servers for clients and for administrators, with credentials in `directory` and this admin token file.
+    /// Targets the given client and admin servers, with credentials in `directory` and the given
+    /// admin token file.
     ///
     /// # Errors
-    /// When there is no binary to test.
+    /// Fails if the binary under test is missing.
     pub fn from_servers(
         servers: &[String],
         admin_servers: &[String],
@@ -91,7 +93,7 @@ impl Cli {
         })
     }
 
-    /// The same calls through one server.
+    /// Returns a copy that uses a single server.
     #[must_use]
     pub fn with_server(&self, server: impl Into<String>) -> Self {
         Self {
@@ -100,7 +102,7 @@ impl Cli {
         }
     }
 
-    /// The same calls of an administrator through one server.
+    /// Returns a copy that uses a single admin server.
     #[must_use]
     pub fn with_admin_server(&self, admin_server: impl Into<String>) -> Self {
         Self {
@@ -109,7 +111,7 @@ impl Cli {
         }
     }
 
-    /// The same calls with TLS, and trust in the certificates in this file.
+    /// Returns a copy that uses TLS and trusts the certificates in `file`.
     #[must_use]
     pub fn ca(&self, file: PathBuf) -> Self {
         Self {
@@ -118,7 +120,7 @@ impl Cli {
         }
     }
 
-    /// The same calls with another admin token file, or none.
+    /// Returns a copy with a different admin token file, or none.
     #[must_use]
     pub fn token(&self, token: Option<PathBuf>) -> Self {
         Self {
@@ -127,7 +129,7 @@ impl Cli {
         }
     }
 
-    /// The same calls with these environment variables.
+    /// Returns a copy with the given environment variables.
     #[must_use]
     pub fn env(&self, env: Vec<(String, String)>) -> Self {
         Self {
@@ -136,13 +138,13 @@ impl Cli {
         }
     }
 
-    /// The file with the credentials of a device.
+    /// Returns the path of a device's credentials file.
     #[must_use]
     pub fn credentials_file(&self, user: &str, device: &str) -> PathBuf {
         self.credentials.join(user).join(format!("{device}.json"))
     }
 
-    /// The directory of all credentials.
+    /// Returns the credentials directory.
     #[must_use]
     pub fn credentials(&self) -> &Path {
         &self.credentials
@@ -152,7 +154,7 @@ impl Cli {
         let mut command = Command::new(&self.binary);
         command
             .args(args)
-            // The caller's own settings must not have an effect, and no default token may be found.
+            // Ignore the caller's own settings, and make sure that no default token is found.
             .env_remove("ROOST_SERVER")
             .env_remove("ROOST_ADMIN_TOKEN_FILE")
             .env_remove("ROOST_CA")
@@ -176,28 +178,31 @@ impl Cli {
         command
     }
 
-    /// Runs a command to its end.
+    /// Runs a command to completion.
     ///
     /// # Errors
-    /// When it does not start or does not end in time.
+    /// Fails if the command cannot be started or times out.
     pub async fn run(&self, args: &[&str]) -> Result<Output> {
-        let child = self.command(args).spawn().context("cannot start roost")?;
+        let child = self
+            .command(args)
+            .spawn()
+            .context("failed to start roost")?;
         collect_output(child, args.join(" "), COMMAND_TIMEOUT).await
     }
 
-    /// Runs a command to its end with `input` on its standard input.
+    /// Runs a command to completion with `input` on its stdin.
     ///
     /// # Errors
-    /// When it does not start or does not end in time.
+    /// Fails if the command cannot be started or times out.
     pub async fn run_with_input(&self, args: &[&str], input: &[u8]) -> Result<Output> {
         let mut child = self
             .command(args)
             .stdin(Stdio::piped())
             .spawn()
-            .context("cannot start roost")?;
-        let mut stdin = child.stdin.take().context("standard input is no pipe")?;
+            .context("failed to start roost")?;
+        let mut stdin = child.stdin.take().context("stdin is not piped")?;
         let feed = async move {
-            // A command that ends before it has read everything reports that by its exit code.
+            // A command that exits before reading all its input reports that through its exit code.
             let _ = stdin.write_all(input).await;
         };
         let (output, ()) =
@@ -205,28 +210,27 @@ impl Cli {
         output
     }
 
-    /// Starts a command whose input and output are used while it runs. It ends some time after its standard input is
-    /// dropped.
+    /// Starts an interactive command. It exits some time after its stdin is dropped.
     ///
     /// # Errors
-    /// When it does not start.
+    /// Fails if the command cannot be started.
     pub fn start_with_input(&self, args: &[&str]) -> Result<(ChildStdin, Running)> {
         let mut command = self.command(args);
         let mut running = Running::start(command.stdin(Stdio::piped()), args)?;
         let stdin = running.child.stdin.take();
-        Ok((stdin.context("standard input is no pipe")?, running))
+        Ok((stdin.context("stdin is not piped")?, running))
     }
 
     /// Starts a command whose output is read while it runs.
     ///
     /// # Errors
-    /// When it does not start.
+    /// Fails if the command cannot be started.
     pub fn start(&self, args: &[&str]) -> Result<Running> {
         Running::start(&mut self.command(args), args)
     }
 }
 
-/// Whether the command uses or creates credentials of a device.
+/// Whether the command uses or creates device credentials.
 fn needs_credentials(args: &[&str]) -> bool {
     matches!(
         args.first(),
@@ -248,22 +252,22 @@ fn needs_credentials(args: &[&str]) -> bool {
     )
 }
 
-/// Sends SIGINT, as Ctrl-C does, to a process that was started here.
+/// Sends SIGINT (Ctrl-C) to a child process.
 ///
 /// # Errors
-/// When the process has ended.
+/// Fails if the process has already exited.
 pub fn interrupt(child: &Child) -> Result<()> {
     let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
     Ok(kill_process(
-        pid.context("the process has ended")?,
+        pid.context("the process has exited")?,
         Signal::INT,
     )?)
 }
 
 async fn collect_output(mut child: Child, args: String, timeout: Duration) -> Result<Output> {
     let description = format!("roost {args}");
-    let mut stdout = child.stdout.take().context("standard output is no pipe")?;
-    let mut stderr = child.stderr.take().context("standard error is no pipe")?;
+    let mut stdout = child.stdout.take().context("stdout is not piped")?;
+    let mut stderr = child.stderr.take().context("stderr is not piped")?;
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let all = async {
         let (out, err) = futures::join!(stdout.read_to_end(&mut out), stderr.read_to_end(&mut err));
@@ -282,11 +286,11 @@ impl Output {
     /// Returns the output if the exit code is `code`.
     ///
     /// # Errors
-    /// With the whole output, if the exit code differs.
+    /// Fails if the exit code differs. The error includes the full output.
     pub fn expect(self, code: i32) -> Result<Self> {
         ensure!(
             self.code == code,
-            "exit code {} instead of {code}\nstandard output: {}\nstandard error: {}",
+            "exit code {}, expected {code}\nstdout: {}\nstderr: {}",
             self.code,
             self.stdout,
             self.stderr
@@ -294,14 +298,14 @@ impl Output {
         Ok(self)
     }
 
-    /// Standard output as JSON, one value per line.
+    /// Parses stdout as JSON, one value per line.
     ///
     /// # Errors
-    /// When a line is not JSON.
+    /// Fails if a line is not valid JSON.
     pub fn json(&self) -> Result<Vec<Value>> {
         let lines = self.stdout.lines();
         lines
-            .map(|line| serde_json::from_str(line).with_context(|| format!("not JSON: {line}")))
+            .map(|line| serde_json::from_str(line).with_context(|| format!("invalid JSON: {line}")))
             .collect()
     }
 }
@@ -316,8 +320,8 @@ pub struct Running {
 
 impl Running {
     fn start(command: &mut Command, args: &[&str]) -> Result<Self> {
-        let mut child = command.spawn().context("cannot start roost")?;
-        let stdout = child.stdout.take().context("standard output is no pipe")?;
+        let mut child = command.spawn().context("failed to start roost")?;
+        let stdout = child.stdout.take().context("stdout is not piped")?;
         Ok(Self {
             child,
             lines: BufReader::new(stdout).lines(),
@@ -325,12 +329,12 @@ impl Running {
         })
     }
 
-    /// Waits for the end of the command and ignores the rest of its output.
+    /// Waits for the command to exit and discards its remaining output.
     ///
     /// # Errors
-    /// When it does not end in time, or fails.
+    /// Fails on timeout, or if the command fails.
     pub async fn finish(mut self, timeout: Duration) -> Result<()> {
-        // Read the output anyway: a command fails if its output is not read.
+        // The output must still be read, or the command would fail.
         self.child.stdout = Some(self.lines.into_inner().into_inner());
         let description = format!("the end of roost {}", self.args);
         let output = with_timeout(timeout, &description, self.child.wait_with_output()).await??;
@@ -339,21 +343,21 @@ impl Running {
         Ok(())
     }
 
-    /// The next line of standard output, as JSON.
+    /// Reads the next line of stdout as JSON.
     ///
     /// # Errors
-    /// When no line arrives in time, the line is not JSON, or the command has ended.
+    /// Fails on timeout, if the line is not valid JSON, or if the command has exited.
     pub async fn json(&mut self, timeout: Duration) -> Result<Value> {
         let description = format!("a line from roost {}", self.args);
         let line = with_timeout(timeout, &description, self.lines.next_line()).await??;
-        let line = line.with_context(|| format!("{description}: the command has ended"))?;
-        serde_json::from_str(&line).with_context(|| format!("not JSON: {line}"))
+        let line = line.with_context(|| format!("{description}: the command has exited"))?;
+        serde_json::from_str(&line).with_context(|| format!("invalid JSON: {line}"))
     }
 
-    /// Reads standard output until this line.
+    /// Reads stdout until the expected line appears.
     ///
     /// # Errors
-    /// When the line does not arrive. The error contains the lines that did.
+    /// Fails if the line does not appear. The error includes the lines that did.
     pub async fn wait_for_line(&mut self, expected: &str, timeout: Duration) -> Result<()> {
         let description = format!("{expected:?} from roost {}", self.args);
         let mut other_lines = Vec::new();
@@ -364,24 +368,24 @@ impl Running {
                 }
                 other_lines.push(line);
             }
-            bail!("{description}: the command has ended")
+            bail!("{description}: the command has exited")
         };
         let result = with_timeout(timeout, &description, read).await.flatten();
-        result.with_context(|| format!("the output was: {other_lines:?}"))
+        result.with_context(|| format!("output so far: {other_lines:?}"))
     }
 
-    /// Sends SIGINT, as Ctrl-C does.
+    /// Sends SIGINT (Ctrl-C).
     ///
     /// # Errors
-    /// When the command has ended.
+    /// Fails if the command has already exited.
     pub fn interrupt(&self) -> Result<()> {
         interrupt(&self.child)
     }
 
-    /// Whether the command has ended.
+    /// Whether the command has exited.
     ///
     /// # Errors
-    /// When the system does not tell.
+    /// Fails if the process status cannot be queried.
     pub fn has_exited(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_some())
     }
@@ -389,7 +393,7 @@ impl Running {
     /// Kills the command.
     ///
     /// # Errors
-    /// When the system does not allow it.
+    /// Fails if the signal cannot be sent.
     pub async fn kill(mut self) -> Result<()> {
         Ok(self.child.kill().await?)
     }

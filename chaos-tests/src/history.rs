@@ -1,8 +1,9 @@
-//! A record of a run as seen from outside, one JSON object per line. A call is recorded before it is made, an answer or a
-//! delivery after it has arrived.
+//! The history of a run as observed by clients, one JSON object per line. An invocation is recorded
+//! before it is made; a response or delivery is recorded after it arrives.
 //!
-//! The order of lines is the evidence: a cause is recorded before its effect. Bodies are stored as digests only. Each line
-//! is written to the file at once, so that the history survives the death of the test.
+//! The checker relies on line order: a cause is always recorded before its effect. Bodies are
+//! stored only as digests. Each line is written immediately, so the history survives a crash of the
+//! test.
 
 use std::fmt;
 use std::fs::File;
@@ -15,42 +16,42 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// A device, as the server names it in what it delivers.
+/// A device, as the server identifies it in deliveries.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Device {
     /// The account.
     pub user: String,
-    /// The device's number in the account.
+    /// The device number within the account.
     pub device: u32,
 }
 
-/// One run of a client: a client of the library from connect to drop, or one call of the command line. The number is unique
-/// within a history.
+/// Identifies one client instance: a library client from connect to drop, or one CLI invocation.
+/// Unique within a history, like a process in Jepsen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientId(pub u64);
 
-/// A place in a user's queue.
+/// Identifies an entry in a user's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MessageRef {
-    /// The queue's incarnation; always 0 where the client does not show it.
+    /// The queue's incarnation; always 0 if the client does not expose it.
     pub incarnation: u64,
     /// The sequence number within the incarnation.
     pub seq: u64,
 }
 
-/// Stands for a body: its 128-bit XXH3 in hexadecimal.
+/// Digest of a message body: its 128-bit XXH3 hash in hexadecimal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Digest(String);
 
 impl Digest {
-    /// The digest of a body.
+    /// Computes the digest of a body.
     #[must_use]
     pub fn of(body: &[u8]) -> Self {
         Self(format!("{:032x}", xxh3_128(body)))
     }
 }
 
-/// The progress of a message, in the order in which ticks may follow each other.
+/// Delivery status of a message, in the order in which receipts may follow each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeliveryStatus {
@@ -58,17 +59,17 @@ pub enum DeliveryStatus {
     Accepted,
     /// Acknowledged by one of the recipient's devices.
     Delivered,
-    /// Marked read.
+    /// Marked as read.
     Read,
-    /// The time to live ended before any device acknowledged the message.
+    /// The TTL elapsed before any device acked the message.
     Expired,
 }
 
-/// An event. Calls are recorded before they are made, answers after they have arrived.
+/// A history event. Invocations are recorded before they are made, responses after they arrive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// The server has answered that the device exists.
+    /// The server confirmed that the device exists.
     DeviceAdded {
         /// The device.
         device: Device,
@@ -80,15 +81,16 @@ pub enum Event {
     },
     /// A client starts.
     Started {
-        /// Its number.
+        /// The client's id.
         client: ClientId,
-        /// Its device.
+        /// The client's device.
         device: Device,
-        /// The cursor that it starts with, which acknowledges everything up to it. `None`: it starts at the device's cursor
-        /// on the server.
+        /// The initial cursor, which acks everything up to it. If `None`, the client starts from
+        /// the device's server-side cursor.
         cursor: Option<MessageRef>,
     },
-    /// A message is given to a client. The recipient must receive a client's messages in this order.
+    /// A message is submitted to a client. The recipient must receive each client's messages in
+    /// this order.
     Sent {
         /// The sending client.
         client: ClientId,
@@ -98,7 +100,7 @@ pub enum Event {
         id: String,
         /// Digest of the body.
         body: Digest,
-        /// Time to live, if the message has one.
+        /// The TTL, if any.
         ttl_ms: Option<u64>,
     },
     /// A message was accepted into the recipient's queue.
@@ -109,7 +111,7 @@ pub enum Event {
         to: String,
         /// The message id.
         id: String,
-        /// Its place in the queue.
+        /// The message's ref in the queue.
         place: MessageRef,
     },
     /// A message was rejected.
@@ -122,14 +124,14 @@ pub enum Event {
         id: String,
         /// The stable name of the error code.
         code: String,
-        /// Whether the answer allows a retry.
+        /// Whether the response allows a retry.
         retryable: bool,
     },
     /// An entry was delivered.
     Delivered {
         /// The receiving client.
         client: ClientId,
-        /// Its place in the queue.
+        /// The entry's ref in the queue.
         place: MessageRef,
         /// The sender's device.
         from: Device,
@@ -138,23 +140,24 @@ pub enum Event {
         /// Digest of the body.
         body: Digest,
     },
-    /// The client was told that entries are skipped: they have expired, or another device had them when the queue was full.
+    /// The client was notified of skipped entries: they expired, or were evicted from a full queue
+    /// after another device received them.
     Skipped {
-        /// The client that was told.
+        /// The notified client.
         client: ClientId,
-        /// First place of the range.
+        /// First entry of the range.
         first: MessageRef,
         /// Last sequence number of the range, inclusive.
         last: u64,
     },
-    /// The client requests the acknowledgement of everything up to a cursor.
+    /// The client requests an ack of everything up to a cursor.
     AckCalled {
         /// The requesting client.
         client: ClientId,
         /// The cursor.
         cursor: MessageRef,
     },
-    /// The server has committed the acknowledgement.
+    /// The server committed the ack.
     AckCommitted {
         /// The requesting client.
         client: ClientId,
@@ -170,7 +173,7 @@ pub enum Event {
         /// The cursor in the reader's own queue.
         cursor: MessageRef,
     },
-    /// The server has committed the read mark.
+    /// The server committed the read mark.
     ReadCommitted {
         /// The reading client.
         client: ClientId,
@@ -179,40 +182,41 @@ pub enum Event {
         /// The cursor in the reader's own queue.
         cursor: MessageRef,
     },
-    /// The sender was told the progress of a message.
+    /// The sender received a receipt for a message.
     Ticked {
-        /// The client that was told.
+        /// The client that received the receipt.
         client: ClientId,
         /// The recipient.
         to: String,
         /// The message id.
         id: String,
-        /// The progress.
+        /// The reported status.
         tick: DeliveryStatus,
     },
-    /// The device has received everything that could still arrive. Messages that were accepted before must be among it.
+    /// The device has received everything that can still arrive, which must include all previously
+    /// accepted messages.
     Drained {
         /// The device.
         device: Device,
     },
-    /// The client has waited for all its ticks.
+    /// The client has finished waiting for its receipts.
     Settled {
         /// The client.
         client: ClientId,
     },
-    /// The cluster was changed. Only for people who read the history.
+    /// The test changed the cluster. Informational only.
     Fault {
         /// Description of the change.
         what: String,
     },
-    /// From now on the clocks of nodes may differ by this much while all count as right. A message with a time to live may
-    /// expire earlier by as much.
+    /// From here on, node clocks may be skewed by this much and still count as correct. A message
+    /// with a TTL may expire that much earlier.
     ClocksApart {
-        /// The difference in milliseconds.
+        /// The maximum skew in milliseconds.
         up_to_ms: u64,
     },
-    /// Queues have this bound. A device may then miss entries that another device of the user has acknowledged, if it is
-    /// told.
+    /// Declares the queue limit. A device may then miss entries that another device of the user has
+    /// acked, provided that it is notified.
     QueueBound {
         /// Maximum number of entries.
         entries: u64,
@@ -223,7 +227,7 @@ pub enum Event {
         fault: String,
         /// Whether a majority of every shard's replicas stays up and connected.
         majority: bool,
-        /// Whether the cluster repairs the fault by itself as soon as it detects it.
+        /// Whether the cluster repairs the fault automatically once it detects it.
         mends_itself: bool,
     },
     /// The leader of some shards is about to be killed.
@@ -231,14 +235,14 @@ pub enum Event {
         /// The shards that it led.
         shards: Vec<u32>,
     },
-    /// The fault has been proved.
+    /// The fault's effect has been verified.
     FaultProved {
         /// The evidence.
         proof: String,
     },
     /// The fault is about to be healed.
     FaultEnds,
-    /// Every node is ready again, and every link is whole.
+    /// All nodes are ready again, and all links are healthy.
     Recovered,
 }
 
@@ -252,7 +256,7 @@ pub struct Record {
     pub event: Event,
 }
 
-/// A history that is being written. Clones write to the same file.
+/// Writer for a history. Clones append to the same file.
 #[derive(Clone)]
 pub struct History {
     inner: Arc<Inner>,
@@ -275,7 +279,7 @@ impl History {
     /// Creates an empty history in a new file.
     ///
     /// # Errors
-    /// When the file cannot be created.
+    /// Fails if the file cannot be created.
     pub fn create(path: &Path) -> io::Result<Self> {
         Ok(Self {
             inner: Arc::new(Inner {
@@ -287,7 +291,7 @@ impl History {
         })
     }
 
-    /// Path of the file.
+    /// Returns the path of the file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.inner.path
@@ -296,25 +300,25 @@ impl History {
     /// Appends an event.
     ///
     /// # Panics
-    /// When the event cannot be written: a history with gaps proves nothing.
+    /// Panics if the write fails, because an incomplete history proves nothing.
     pub fn record(&self, event: Event) {
         let mut file = self
             .inner
             .file
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        // The time is taken under the lock, so that times rise with the lines.
+        // Take the timestamp under the lock so that timestamps follow line order.
         let record = Record {
             at_us: self.inner.start.elapsed().as_micros() as u64,
             event,
         };
-        let mut line = serde_json::to_vec(&record).expect("a record can always be written as JSON");
+        let mut line = serde_json::to_vec(&record).expect("records always serialize to JSON");
         line.push(b'\n');
         file.write_all(&line)
-            .expect("cannot write to the history's file");
+            .expect("failed to write to the history file");
     }
 
-    /// Assigns a number to a new client and records its start.
+    /// Assigns an id to a new client and records its start.
     #[must_use]
     pub fn start_client(&self, device: &Device, cursor: Option<MessageRef>) -> ClientId {
         let client = ClientId(self.inner.next_client_id.fetch_add(1, Ordering::Relaxed));
@@ -329,7 +333,7 @@ impl History {
     /// Reads all events recorded so far.
     ///
     /// # Errors
-    /// When the file cannot be read.
+    /// Fails if the file cannot be read.
     pub fn records(&self) -> io::Result<Vec<Record>> {
         read(&self.inner.path)
     }
@@ -338,7 +342,7 @@ impl History {
 /// Reads a history from a file.
 ///
 /// # Errors
-/// When the file cannot be read, or a line is no record.
+/// Fails if the file cannot be read or a line is not a valid record.
 pub fn read(path: &Path) -> io::Result<Vec<Record>> {
     BufReader::new(File::open(path)?)
         .lines()
@@ -350,8 +354,7 @@ pub fn read(path: &Path) -> io::Result<Vec<Record>> {
 mod tests {
     use super::*;
 
-    /// Goal: a history is read back as it was recorded. Method: write and read one record of each of the two most nested
-    /// kinds.
+    /// Records round-trip through the file. Uses the two most deeply nested kinds of event.
     #[test]
     fn history_round_trips() -> io::Result<()> {
         let directory = tempfile::tempdir()?;

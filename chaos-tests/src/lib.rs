@@ -1,11 +1,14 @@
-//! Tests of Roost from outside: a workload of ordinary clients, the history of what they saw, and a checker that compares
-//! it with the contract.
+//! Black-box tests of Roost: a workload of ordinary clients, the history of what they observed, and
+//! a checker that verifies the history against the contract.
 //!
-//! Start with [`checker`], which states in code what Roost promises. [`history`] is its input. A [`recording_client`] is a client
-//! that writes it, and a [`workload`] runs many of them. The [`test_cluster`] is the cluster under test. [`cli`] calls the command
-//! line, and [`accounts`] calls the service for sign-up. [`sms_inbox`] receive the PINs. [`hosts`] run nodes whose links can be
-//! broken, a [`nemesis`] injects faults and proves them, and a [`runner`] combines all of it (`cargo xtask chaos`).
-//! [`peer_capture`] decrypts what nodes send each other, and [`backups`] writes and restores them. The tests never link the node's code; they reach a node as users do.
+//! Start with [`checker`], which expresses Roost's guarantees in code. [`history`] is its input. A
+//! [`recording_client`] writes the history, and a [`workload`] runs many such clients.
+//! [`test_cluster`] is the cluster under test. [`cli`] runs the command line, [`accounts`] calls
+//! the sign-up service, and [`sms_inbox`] receives the PINs. [`hosts`] runs nodes whose links can
+//! be partitioned, a [`nemesis`] injects faults and verifies that they took effect, and a
+//! [`runner`] ties everything together (`cargo xtask chaos`). [`peer_capture`] decrypts traffic
+//! between nodes, and [`backups`] writes and restores backups. The tests never link the node's
+//! code; they access nodes the way users do.
 
 pub mod accounts;
 pub mod backups;

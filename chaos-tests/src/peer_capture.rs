@@ -1,8 +1,9 @@
-//! Reads the encrypted traffic between nodes.
+//! Decrypts the traffic between nodes.
 //!
-//! Nodes of test builds write the keys of their connections to the file that `SSLKEYLOGFILE` names, in the format that
-//! browsers also use. Each [`TestCluster`](crate::test_cluster::TestCluster) sets this variable. Only the cipher that two nodes choose is known here:
-//! TLS 1.3 with AES-256-GCM and SHA-384 (RFC 8446).
+//! In test builds, nodes write their TLS secrets to the file named by `SSLKEYLOGFILE`, in the same
+//! format as browsers. Every [`TestCluster`](crate::test_cluster::TestCluster) sets this variable.
+//! Only the cipher suite that two nodes negotiate is supported: TLS 1.3 with AES-256-GCM and
+//! SHA-384 (RFC 8446).
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,12 +15,12 @@ const HEADER_BYTES: usize = 5;
 /// Record types.
 const HANDSHAKE: u8 = 22;
 const APPLICATION_DATA: u8 = 23;
-/// Position of the random number in the record that opens a connection: after the headers of record and message, and a
-/// version.
+/// Offset of the client random in the first record, after the record header, the message header and
+/// the version.
 const RANDOM_OFFSET: usize = HEADER_BYTES + 4 + 2;
 const RANDOM_BYTES: usize = 32;
 
-/// The two ends of a connection.
+/// One side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Side {
     /// The node that opened the connection.
@@ -28,7 +29,8 @@ pub enum Side {
     Server,
 }
 
-/// The random number that identifies a connection, from the first bytes that its caller sent.
+/// Extracts the client random, which identifies a connection, from the first bytes that the client
+/// sent.
 #[must_use]
 pub fn client_random(bytes: &[u8]) -> Option<[u8; RANDOM_BYTES]> {
     let random = bytes.get(RANDOM_OFFSET..RANDOM_OFFSET + RANDOM_BYTES)?;
@@ -36,17 +38,18 @@ pub fn client_random(bytes: &[u8]) -> Option<[u8; RANDOM_BYTES]> {
     is_handshake.then(|| random.try_into().ok()).flatten()
 }
 
-/// The file with the keys of all connections of a cluster.
+/// The key log file for all connections of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct KeyLog(PathBuf);
 
 impl KeyLog {
-    /// The keys in this file.
+    /// Creates a key log backed by `file`.
     pub fn new(file: impl Into<PathBuf>) -> Self {
         Self(file.into())
     }
 
-    /// The keys of what one end of a connection sends. `None` until the handshake has ended.
+    /// Returns the keys for the data that one side of a connection sends, or `None` until the
+    /// handshake completes.
     #[must_use]
     pub fn keys(&self, random: &[u8; RANDOM_BYTES], from: Side) -> Option<TrafficKeys> {
         let label = match from {
@@ -60,12 +63,12 @@ impl KeyLog {
     }
 }
 
-/// The keys of one direction of a connection.
+/// The keys for one direction of a connection.
 #[derive(Debug)]
 pub struct TrafficKeys {
     key: LessSafeKey,
     iv: [u8; NONCE_LEN],
-    /// Number of records so far.
+    /// Number of records processed so far.
     records: u64,
 }
 
@@ -76,7 +79,7 @@ impl TrafficKeys {
         let key = [key.as_slice()];
         let key: UnboundKey = secret.expand(&key, &AES_256_GCM).ok()?.into();
         let iv = hkdf_label("iv", NONCE_LEN);
-        // The first bytes do not depend on the number of bytes that are taken.
+        // The leading bytes of the output do not depend on the requested length.
         let mut bytes = [0; 32];
         let iv = [iv.as_slice()];
         secret
@@ -91,7 +94,7 @@ impl TrafficKeys {
         })
     }
 
-    /// Decrypts the next record. `None` if it has other keys, as those of the handshake have.
+    /// Decrypts the next record. Returns `None` if it uses different keys, as handshake records do.
     fn decrypt(&mut self, header: &[u8], payload: &[u8]) -> Option<Vec<u8>> {
         let mut nonce = self.iv;
         let number = self.records.to_be_bytes();
@@ -105,7 +108,7 @@ impl TrafficKeys {
             .open_in_place(nonce, Aad::from(header), &mut payload);
         let mut plaintext = plaintext.ok()?.to_vec();
         self.records += 1;
-        // The data is followed by its type and by zeros.
+        // The data is followed by its content type and zero padding.
         while plaintext.last() == Some(&0) {
             plaintext.pop();
         }
@@ -116,7 +119,7 @@ impl TrafficKeys {
     }
 }
 
-/// Decrypts what one end of a connection sends.
+/// Decrypts one direction of a connection.
 #[derive(Debug, Default)]
 pub struct Decryptor {
     bytes: Vec<u8>,
@@ -124,7 +127,8 @@ pub struct Decryptor {
 }
 
 impl Decryptor {
-    /// Adds bytes, and returns the data of the records that they complete. `keys` is called until it has the keys.
+    /// Appends bytes and returns the plaintext of the records that they complete. `keys` is called
+    /// until it returns the keys.
     pub fn feed(&mut self, bytes: &[u8], keys: impl Fn() -> Option<TrafficKeys>) -> Vec<u8> {
         self.bytes.extend_from_slice(bytes);
         let (mut data, mut consumed) = (Vec::new(), 0);
@@ -149,12 +153,12 @@ impl Decryptor {
     }
 }
 
-/// The purpose of a derived key (HKDF-Expand-Label in RFC 8446).
+/// Encodes the label for a derived key (HKDF-Expand-Label in RFC 8446).
 fn hkdf_label(purpose: &str, length: usize) -> Vec<u8> {
     let purpose = format!("tls13 {purpose}");
     let mut label = vec![0, length as u8, purpose.len() as u8];
     label.extend(purpose.as_bytes());
-    // No context.
+    // Empty context.
     label.push(0);
     label
 }
@@ -176,7 +180,7 @@ mod tests {
 
     use super::*;
 
-    /// A record as a node sends it.
+    /// Encrypts a record as a node would.
     fn seal(keys: &mut TrafficKeys, data: &[u8], kind: u8) -> Vec<u8> {
         let mut record = [data, &[kind, 0, 0]].concat();
         let length = (record.len() + AES_256_GCM.tag_len()) as u16;
@@ -193,8 +197,8 @@ mod tests {
         [header, record].concat()
     }
 
-    /// Goal: only the data of a connection is read, in any pieces. Method: records of the handshake, with other keys, come
-    /// first, and a message of TLS itself is between two pieces of data.
+    /// Only application data is returned, however the stream is chunked. The stream starts with
+    /// handshake records under other keys and has a TLS message between two data records.
     #[test]
     fn decrypts_only_application_data() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! A client of the library that records every call, answer and delivery in the history.
+//! A wrapper around the library client that records every invocation, response and delivery in the
+//! history.
 
 use std::time::Duration;
 
@@ -15,23 +16,25 @@ use tokio::sync::Mutex;
 use crate::history::{ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef};
 use crate::test_cluster::{device, with_timeout};
 
-/// Number of entries after which [`Witness::receive`] acknowledges. Less than the client's window.
+/// Number of entries after which [`RecordingClient::receive`] acks. Smaller than the client's
+/// window.
 const ACK_INTERVAL_ENTRIES: usize = 100;
 
-/// A client that records a history. It has one number there for its whole life.
+/// A client that records its operations in a history, under a single client id.
 #[derive(Debug)]
 pub struct RecordingClient {
     client: Client,
     client_id: ClientId,
     history: History,
-    /// Held from the record of a send until the client has the message, so that the history has the client's order.
+    /// Held from recording a send until the client has the message, so that the history matches the
+    /// client's order.
     send_lock: Mutex<()>,
 }
 
-/// A message that was given to the client and has no answer yet.
+/// A message that was submitted to the client and has no response yet.
 #[derive(Debug)]
 pub struct PendingSend {
-    /// Its answer. [`Witness::answer`] waits for it and records it.
+    /// Resolves to the response. [`RecordingClient::wait_response`] awaits and records it.
     pub(crate) handle: SendHandle,
 }
 
@@ -39,14 +42,14 @@ impl RecordingClient {
     /// Starts a client.
     ///
     /// # Errors
-    /// When the options are invalid.
+    /// Fails if the options are invalid.
     pub fn connect(history: &History, options: Options) -> Result<Self> {
         let device = device(&options.credentials);
         let cursor = options
             .attach
             .and_then(|attach| attach.cursor)
             .map(to_message_ref);
-        // The start is recorded before anything that the client does.
+        // Record the start before the client can do anything.
         let client_id = history.start_client(&device, cursor);
         Ok(Self {
             client: Client::connect(options)?,
@@ -56,10 +59,11 @@ impl RecordingClient {
         })
     }
 
-    /// Starts a client that receives from `cursor`. Without a cursor it receives from the device's cursor on the server.
+    /// Starts a client that receives from `cursor` or, if it is `None`, from the device's
+    /// server-side cursor.
     ///
     /// # Errors
-    /// As [`Witness::connect`].
+    /// Same as [`RecordingClient::connect`].
     pub fn listen(history: &History, options: Options, cursor: Option<Cursor>) -> Result<Self> {
         let attach = AttachOptions {
             cursor,
@@ -68,30 +72,30 @@ impl RecordingClient {
         Self::attach(history, options, attach)
     }
 
-    /// Starts a client that receives with these options.
+    /// Starts a client that receives with the given options.
     ///
     /// # Errors
-    /// As [`Witness::connect`].
+    /// Same as [`RecordingClient::connect`].
     pub fn attach(history: &History, options: Options, attach: AttachOptions) -> Result<Self> {
         Self::connect(history, options.attach(attach))
     }
 
-    /// The client itself, for calls that a history does not record.
+    /// Returns the underlying client, for calls that the history does not record.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Its number in the history.
+    /// Returns the client's id in the history.
     #[must_use]
     pub fn client_id(&self) -> ClientId {
         self.client_id
     }
 
-    /// Gives a message to the client.
+    /// Submits a message to the client.
     ///
     /// # Errors
-    /// When the client has ended.
+    /// Fails if the client has stopped.
     pub async fn send(
         &self,
         to: &str,
@@ -116,10 +120,10 @@ impl RecordingClient {
         Ok(PendingSend { handle })
     }
 
-    /// Waits for the answer to a message.
+    /// Waits for the response to a message.
     ///
     /// # Errors
-    /// When the client has ended, or the time runs out.
+    /// Fails on timeout, or if the client has stopped.
     pub async fn wait_response(
         &self,
         pending: PendingSend,
@@ -127,15 +131,16 @@ impl RecordingClient {
     ) -> Result<SendResult> {
         let PendingSend { handle } = pending;
         let id = handle.id().to_owned();
-        let response = with_timeout(timeout, &format!("the answer to {id}"), handle).await??;
+        let response = with_timeout(timeout, &format!("the response to {id}"), handle).await??;
         self.record_response(&response);
         Ok(response)
     }
 
-    /// Sends bodies in one pipeline, with the ids `prefix-1`, `prefix-2`, ..., and waits until all are accepted.
+    /// Sends all bodies pipelined, with the ids `prefix-1`, `prefix-2`, ..., and waits until all
+    /// are accepted.
     ///
     /// # Errors
-    /// When a message is rejected, the client has ended, or the time runs out.
+    /// Fails on timeout, if a message is rejected, or if the client has stopped.
     pub async fn send_all(
         &self,
         to: &str,
@@ -199,10 +204,10 @@ impl RecordingClient {
         });
     }
 
-    /// Waits until a message has at least this status, or has expired.
+    /// Waits until a message reaches at least the given status or expires.
     ///
     /// # Errors
-    /// When it does not in time, or the client has ended.
+    /// Fails on timeout, or if the client has stopped.
     pub async fn wait_status(
         &self,
         response: &SendResult,
@@ -221,14 +226,14 @@ impl RecordingClient {
         Ok(response)
     }
 
-    /// Records that this client has waited for all its ticks.
+    /// Records that this client has finished waiting for its receipts.
     pub fn record_settled(&self) {
         self.history.record(Event::Settled {
             client: self.client_id,
         });
     }
 
-    /// The next item of the queue. `None` when the client has ended.
+    /// Returns the next item in the queue, or `None` if the client has stopped.
     pub async fn next(&self) -> Option<Incoming> {
         let incoming = self.client.entries().next().await?;
         let client = self.client_id;
@@ -243,7 +248,7 @@ impl RecordingClient {
                 id: delivery.envelope.id.clone(),
                 body: Digest::of(&delivery.envelope.body),
             }),
-            // For the checker these places hold no message to this user.
+            // To the checker, these entries contain no message for this user.
             Incoming::Copy(entry) | Incoming::Notice(entry) => {
                 self.history.record(Event::Skipped {
                     client,
@@ -264,17 +269,17 @@ impl RecordingClient {
                 },
                 last: *last,
             }),
-            // A witness's device has no other client that acknowledges, so the checker reports a gap.
+            // No other client of this device acks, so the checker reports a gap.
             Incoming::Missing { .. } => {}
         }
         Some(incoming)
     }
 
-    /// Receives `count` entries and returns them in order of arrival. Acknowledges only as often as needed to keep the
-    /// client's window open.
+    /// Receives `count` entries and returns them in arrival order. Acks only as often as needed to
+    /// keep the client's window open.
     ///
     /// # Errors
-    /// When they do not arrive in time. The error says how many did.
+    /// Fails on timeout. The error reports how many entries arrived.
     pub async fn receive(
         &self,
         count: usize,
@@ -301,10 +306,10 @@ impl RecordingClient {
         Ok(deliveries)
     }
 
-    /// Acknowledges everything up to `cursor` and waits until that is committed.
+    /// Acks everything up to `cursor` and waits for the commit.
     ///
     /// # Errors
-    /// When the acknowledgement is rejected, or not committed in time.
+    /// Fails if the ack is rejected or not committed in time.
     pub async fn ack(&self, cursor: Cursor, timeout: Duration) -> Result<()> {
         self.ack_no_wait(cursor);
         with_timeout(timeout, "the commit of an ack", self.client.acked(cursor)).await??;
@@ -315,7 +320,7 @@ impl RecordingClient {
         Ok(())
     }
 
-    /// Acknowledges everything up to `cursor` without waiting.
+    /// Acks everything up to `cursor` without waiting for the commit.
     pub fn ack_no_wait(&self, cursor: Cursor) {
         self.history.record(Event::AckCalled {
             client: self.client_id,
@@ -324,10 +329,10 @@ impl RecordingClient {
         self.client.ack(cursor);
     }
 
-    /// Marks everything from `from` up to `cursor` as read and waits until that is committed.
+    /// Marks everything from `from` up to `cursor` as read and waits for the commit.
     ///
     /// # Errors
-    /// When the read mark is rejected, or not committed in time.
+    /// Fails if the read mark is rejected or not committed in time.
     pub async fn mark_read(&self, from: &str, cursor: Cursor, timeout: Duration) -> Result<()> {
         let message_ref = to_message_ref(cursor);
         self.history.record(Event::ReadCalled {
@@ -345,7 +350,7 @@ impl RecordingClient {
         Ok(())
     }
 
-    /// Ends the session.
+    /// Closes the session.
     pub async fn close(self) {
         self.client.close().await;
     }
@@ -358,7 +363,7 @@ fn to_message_ref(cursor: Cursor) -> MessageRef {
     }
 }
 
-/// Records that a device has received everything that could still arrive.
+/// Records that a device has received everything that can still arrive.
 pub fn record_drained(history: &History, credentials: &Credentials) {
     history.record(Event::Drained {
         device: device(credentials),

@@ -1,4 +1,4 @@
-//! The phones of people who sign up: receives a cluster's text messages and keeps them by number.
+//! Simulated phones for sign-up: receives a cluster's SMS messages and stores them by number.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,23 +11,23 @@ use tokio::sync::{Mutex, watch};
 
 use crate::test_cluster::with_timeout;
 
-/// Limit for a text message, including the recovery from a fault.
+/// Timeout for an SMS, including recovery from a fault.
 const SMS_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// All phones. They receive while [`Phones::receive`] runs.
+/// The inboxes of all phones. They receive messages while [`SmsInbox::receive`] runs.
 #[derive(Debug)]
 pub struct SmsInbox {
     sink: Mutex<SmsSink>,
-    /// The different text messages to each number. One that was sent again has the same id.
+    /// Distinct SMS messages by phone number. A resent SMS has the same id.
     received: watch::Sender<BTreeMap<String, Vec<SmsMessage>>>,
     _secret: TempDir,
 }
 
 impl SmsInbox {
-    /// Opens the port for text messages.
+    /// Starts listening for SMS messages.
     ///
     /// # Errors
-    /// When there is no free port or no room for a file.
+    /// Fails if there is no free port or a file cannot be created.
     pub async fn start() -> Result<Self> {
         let secret = tempfile::tempdir()?;
         Ok(Self {
@@ -37,23 +37,23 @@ impl SmsInbox {
         })
     }
 
-    /// Lets the nodes send their text messages here.
+    /// Configures the nodes to send their SMS messages here.
     #[must_use]
     pub fn configure(&mut self, config: Config) -> Config {
         config.sms_sink(self.sink.get_mut())
     }
 
-    /// The port for text messages.
+    /// Returns the listening address.
     ///
     /// # Errors
-    /// Never: its URL has this form.
+    /// Never fails in practice, because the URL always has the expected form.
     pub fn address(&mut self) -> Result<SocketAddr> {
         let url = self.sink.get_mut().url();
         let address = url.trim_start_matches("http://").trim_end_matches('/');
         address.parse().with_context(|| url.to_owned())
     }
 
-    /// Receives text messages. Never returns.
+    /// Receives SMS messages. Never returns.
     pub async fn receive(&self) {
         let mut sink = self.sink.lock().await;
         loop {
@@ -67,10 +67,10 @@ impl SmsInbox {
         }
     }
 
-    /// Waits for a text message to this phone, after `earlier` others, and returns its PIN.
+    /// Waits for this phone's SMS with the zero-based `index`, and returns its PIN.
     ///
     /// # Errors
-    /// When it does not come in time.
+    /// Fails on timeout.
     pub async fn wait_for_pin(&self, phone: &str, index: usize) -> Result<String> {
         let mut received = self.received.subscribe();
         let sms = received.wait_for(|received| {
@@ -81,7 +81,7 @@ impl SmsInbox {
         Ok(received[phone][index].pin().to_owned())
     }
 
-    /// The highest number of different text messages that one phone has received.
+    /// Returns the highest number of distinct SMS messages received by any one phone.
     #[must_use]
     pub fn max_sms_per_phone(&self) -> usize {
         let received = self.received.borrow();

@@ -1,4 +1,4 @@
-//! An XMPP client that does no more than it is told, so that it can break at any point.
+//! A minimal XMPP client that does nothing implicitly, so that tests can break off at any point.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,11 +18,11 @@ use tokio_rustls::TlsConnector;
 
 use crate::test_cluster::with_timeout;
 
-/// What begins a stream.
+/// The stream header.
 pub const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' version='1.0' xmlns='jabber:client' \
                           xmlns:stream='http://etherx.jabber.org/streams'>";
 
-/// Limit for the next bytes of the node.
+/// Timeout for each read from the node.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A device that logs in with a password.
@@ -35,10 +35,10 @@ pub struct Account {
 }
 
 impl Account {
-    /// Adds a device with a password to the account of `phone`.
+    /// Adds a password device to the account of `phone`.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Fails if the cluster is unreachable or rejects the request.
     pub async fn add(accounts: &Accounts, phone: &Credentials) -> Result<Self> {
         let added = accounts
             .login(phone)?
@@ -54,25 +54,25 @@ impl Account {
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 
-/// A connection, and what has come over it but was not looked at.
+/// A connection and its buffer of unread input.
 pub struct XmppClient {
     stream: Box<dyn Duplex>,
     buffer: String,
 }
 
 impl XmppClient {
-    /// Logs in without encryption.
+    /// Logs in without TLS.
     ///
     /// # Errors
-    /// When the connection breaks, or the node rejects the password.
+    /// Fails if the connection breaks or the node rejects the password.
     pub async fn log_in(node: SocketAddr, account: &Account) -> Result<Self> {
         Self::authenticate(Box::new(TcpStream::connect(node).await?), account).await
     }
 
-    /// Logs in at a port that begins with TLS. `certificate` is the node's own, for `localhost`.
+    /// Logs in on a direct TLS port. `certificate` is the node's own, issued for `localhost`.
     ///
     /// # Errors
-    /// As [`XmppClient::log_in`].
+    /// Same as [`XmppClient::log_in`].
     pub async fn log_in_tls(
         node: SocketAddr,
         certificate: &Path,
@@ -113,42 +113,42 @@ impl XmppClient {
         self.read_until("</stream:features>").await.map(drop)
     }
 
-    /// Gets an address.
+    /// Binds a resource.
     ///
     /// # Errors
-    /// When the connection breaks.
+    /// Fails if the connection breaks.
     pub async fn bind(&mut self) -> Result<()> {
         let bind = "<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>";
         self.send_raw(bind).await?;
         self.read_until("</iq>").await.map(drop)
     }
 
-    /// Sends a text as it is.
+    /// Sends text verbatim.
     ///
     /// # Errors
-    /// When the connection breaks.
+    /// Fails if the connection breaks.
     pub async fn send_raw(&mut self, text: &str) -> Result<()> {
         self.stream.write_all(text.as_bytes()).await?;
         Ok(self.stream.flush().await?)
     }
 
-    /// Everything up to this text, and the text.
+    /// Reads up to and including `text`.
     ///
     /// # Errors
-    /// When the connection breaks, or nothing comes for a long time.
+    /// Fails if the connection breaks or a read times out.
     pub async fn read_until(&mut self, text: &str) -> Result<String> {
         self.read_frame(|buffer| buffer.find(text).map(|at| at + text.len()))
             .await
             .with_context(|| format!("waiting for {text}"))
     }
 
-    /// The next element of the stream. Cancel-safe.
+    /// Reads the next element of the stream. Cancel-safe.
     ///
     /// # Errors
-    /// As [`XmppClient::until`].
+    /// Same as [`XmppClient::read_until`].
     pub async fn read_element(&mut self) -> Result<String> {
         let element = self.read_frame(end_of_element).await?;
-        // Skips whitespace keepalives.
+        // Skip whitespace keepalives.
         Ok(element.trim_start().to_owned())
     }
 
@@ -160,17 +160,18 @@ impl XmppClient {
                 return Ok(std::mem::replace(&mut self.buffer, rest));
             }
             let read = self.stream.read(&mut bytes);
-            let count = with_timeout(READ_TIMEOUT, "the node's next bytes", read).await??;
+            let count = with_timeout(READ_TIMEOUT, "data from the node", read).await??;
             if count == 0 {
-                bail!("the node ended the connection: {}", self.buffer);
+                bail!("the node closed the connection: {}", self.buffer);
             }
-            // The tests send ASCII only, so no character is cut.
+            // The tests send only ASCII, so no character is split across reads.
             self.buffer.push_str(std::str::from_utf8(&bytes[..count])?);
         }
     }
 }
 
-/// Where the first element of a text ends. The node escapes every `>` that is no markup.
+/// Returns the offset at which the first element ends. The node escapes every `>` that is not
+/// markup.
 fn end_of_element(text: &str) -> Option<usize> {
     let (mut depth, mut at) = (0, 0);
     loop {
@@ -189,7 +190,7 @@ fn end_of_element(text: &str) -> Option<usize> {
     }
 }
 
-/// An attribute of the outermost element.
+/// Returns an attribute of the outermost element.
 #[must_use]
 pub fn attribute<'a>(element: &'a str, name: &str) -> Option<&'a str> {
     let tag = element.split('>').next()?;

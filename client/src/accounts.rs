@@ -1,7 +1,7 @@
-//! Calls to the accounts service: sign-up, and what a device changes in its user's account.
+//! Client for the accounts service: sign-up and account management.
 //!
-//! The key of a new device is on the disk before it is sent, in a [`NewDevice`]. So the device is not lost with an answer:
-//! the same call gets the same device again.
+//! A new device's key is persisted in a [`NewDevice`] before it is sent. A lost response therefore
+//! does not lose the device: repeating the call returns the same device.
 
 use std::fmt;
 use std::time::Duration;
@@ -31,18 +31,18 @@ use crate::tls::Trust;
 
 type Stub = AccountsClient<Channel>;
 
-/// Adds people and devices. No credentials are needed. Each call tries the servers in turn.
+/// Registers users and devices. Requires no credentials. Each call tries the servers in turn.
 #[derive(Clone, Debug)]
 pub struct Accounts {
     calls: RpcClient,
 }
 
-/// A PIN that was sent to a phone number. Only this requester can use it.
+/// A PIN that was sent to a phone number. Only the original requester can use it.
 #[derive(Clone)]
 pub struct SentPin {
-    /// The number in the form of user ids.
+    /// The phone number, normalized to a user id.
     pub user: String,
-    /// How long the PIN can be used, from the request on.
+    /// Validity period of the PIN, measured from the request.
     pub valid_for: Duration,
     secret: Bytes,
 }
@@ -54,16 +54,16 @@ impl fmt::Debug for SentPin {
 }
 
 impl Accounts {
-    /// Opens no connection yet; each call opens its own.
+    /// Creates a client without connecting; each call opens its own connection.
     ///
     /// # Errors
-    /// When there is no server, or a server's address is invalid.
+    /// Fails if `servers` is empty or contains an invalid address.
     pub fn new(servers: Vec<String>) -> Result<Self, Error> {
         let calls = RpcClient::new(&servers)?;
         Ok(Self { calls })
     }
 
-    /// Trusts these `https://` servers, instead of those with a certificate of the operating system's authorities.
+    /// Sets the certificates to trust for `https://` servers, instead of the system CAs.
     #[must_use]
     pub fn trust(self, trust: Trust) -> Self {
         Self {
@@ -71,10 +71,11 @@ impl Accounts {
         }
     }
 
-    /// Has a PIN sent to a phone number as a text message.
+    /// Requests that a PIN be sent to a phone number by SMS.
     ///
     /// # Errors
-    /// When the number is invalid or gets no text messages, there were too many requests, or the call fails.
+    /// Fails if the number is invalid or cannot receive SMS, the caller is rate limited, or no
+    /// server is available.
     pub async fn request_pin(&self, phone: &str) -> Result<SentPin, Error> {
         let secret = Credentials::generate_key();
         let request = RequestPinRequest {
@@ -91,12 +92,12 @@ impl Accounts {
         })
     }
 
-    /// Adds a device with the PIN. It replaces all other devices of the account. `lock` is the code of the registration
-    /// lock; empty for none. Afterwards call [`NewDevice::finish`].
+    /// Registers a device using the PIN, replacing all of the account's other devices. `lock` is
+    /// the registration lock code, or empty if there is none. Call [`NewDevice::finish`] afterward.
     ///
     /// # Errors
-    /// `WRONG_PIN` while another PIN may be tried, `PIN_EXPIRED` when a new one is needed, `LOCKED` if the lock's code is
-    /// missing or wrong; or when the call fails.
+    /// `WRONG_PIN` if the PIN is wrong and attempts remain, `PIN_EXPIRED` if a new PIN is needed,
+    /// and `LOCKED` if the lock code is missing or wrong. Also fails if no server is available.
     pub async fn verify_pin(
         &self,
         sent: &SentPin,
@@ -117,10 +118,11 @@ impl Accounts {
         Ok(self.calls.call(Stub::new, request, call).await?)
     }
 
-    /// Adds a device with a code from [`AccountClient::create_link_code`]. Afterwards call [`NewDevice::finish`].
+    /// Adds a device using a code from [`AccountClient::create_link_code`]. Call
+    /// [`NewDevice::finish`] afterward.
     ///
     /// # Errors
-    /// When the code is wrong or too old, another device has this name, or the call fails.
+    /// Fails if the code is wrong or expired, the device name is taken, or no server is available.
     pub async fn link_device(&self, code: &str, device: &NewDevice) -> Result<Registration, Error> {
         let request = LinkDeviceRequest {
             user: device.user().to_owned(),
@@ -133,10 +135,10 @@ impl Accounts {
         Ok(self.calls.call(Stub::new, request, call).await?)
     }
 
-    /// The account of a device, through the same servers.
+    /// Returns a client for a device's account, using the same servers.
     ///
     /// # Errors
-    /// When the credentials cannot be sent in a header.
+    /// Fails if the credentials are not a valid header value.
     pub fn login(&self, credentials: &Credentials) -> Result<AccountClient, Error> {
         let calls = self
             .calls
@@ -151,7 +153,8 @@ impl Accounts {
     }
 }
 
-/// The `authorization` header of a device: the user is `USER/DEVICE`, the password is the key in base64.
+/// Builds a device's `authorization` header: the username is `USER/DEVICE` and the password is the
+/// base64-encoded key.
 fn basic_auth_header(credentials: &Credentials) -> String {
     let Credentials {
         user, device, key, ..
@@ -160,8 +163,8 @@ fn basic_auth_header(credentials: &Credentials) -> String {
     format!("Basic {}", STANDARD.encode(pair))
 }
 
-/// The calls of a device about its user's account. A device that logs in with a password may only list devices, and make the
-/// calls about other people. Each call tries the servers in turn.
+/// Manages an account on behalf of one of its devices. A password-authenticated device can only
+/// list devices and make calls that concern other users. Each call tries the servers in turn.
 #[derive(Clone, Debug)]
 pub struct AccountClient {
     pub(crate) calls: RpcClient,
@@ -169,10 +172,10 @@ pub struct AccountClient {
 }
 
 impl AccountClient {
-    /// Creates a code with which one new device can join the account.
+    /// Creates a single-use code for linking a new device to the account.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Fails if the device is not authorized or no server is available.
     pub async fn create_link_code(&self) -> Result<LinkCode, Error> {
         let call = async |mut client: Stub, request| client.create_link_code(request).await;
         Ok(self
@@ -181,11 +184,12 @@ impl AccountClient {
             .await?)
     }
 
-    /// Adds a device that logs in with a password. The server draws the password and never shows it again. If an answer is
-    /// lost, the retry gets `ALREADY_EXISTS`: remove the device, and add it again.
+    /// Adds a password-authenticated device. The server generates the password and returns it only
+    /// once. If the response is lost, the retry fails with `ALREADY_EXISTS`; remove the device and
+    /// add it again.
     ///
     /// # Errors
-    /// When another device has this name, or the call fails.
+    /// Fails if the device name is taken or no server is available.
     pub async fn add_password_device(&self, name: &str) -> Result<PasswordDevice, Error> {
         let request = AddPasswordDeviceRequest {
             device_name: name.to_owned(),
@@ -194,10 +198,10 @@ impl AccountClient {
         Ok(self.calls.call(Stub::new, request, call).await?)
     }
 
-    /// The devices of the account, and whether it has a registration lock.
+    /// Returns the account's devices and whether it has a registration lock.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Fails if the credentials are rejected or no server is available.
     pub async fn list_devices(&self) -> Result<DeviceList, Error> {
         let call = async |mut client: Stub, request| client.list_devices(request).await;
         Ok(self
@@ -206,11 +210,12 @@ impl AccountClient {
             .await?)
     }
 
-    /// Lets a push service wake this device when a message waits for it. `Unspecified` ends that. `token` is what the service knows
-    /// the device by.
+    /// Enables push notifications when messages are waiting for this device; `Unspecified` disables
+    /// them. `token` identifies the device to the push service.
     ///
     /// # Errors
-    /// When the service is not set up, the token is invalid, or the call fails.
+    /// Fails if the push service is not configured, the token is invalid, or no server is
+    /// available.
     pub async fn set_push_target(&self, service: PushService, token: &str) -> Result<(), Error> {
         let request = SetPushTargetRequest {
             service: service.into(),
@@ -221,10 +226,10 @@ impl AccountClient {
         Ok(())
     }
 
-    /// Gives a device another name.
+    /// Renames a device.
     ///
     /// # Errors
-    /// When there is no such device, another device has the new name, or the call fails.
+    /// Fails if the device does not exist, the new name is taken, or no server is available.
     pub async fn rename_device(&self, name: &str, new_name: &str) -> Result<(), Error> {
         let request = RenameDeviceRequest {
             name: name.to_owned(),
@@ -238,7 +243,7 @@ impl AccountClient {
     /// Removes a device. Succeeds if the device does not exist.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Fails if the calling device is not authorized or no server is available.
     pub async fn remove_device(&self, name: &str) -> Result<(), Error> {
         let request = RemoveDeviceRequest {
             name: name.to_owned(),
@@ -248,10 +253,10 @@ impl AccountClient {
         Ok(())
     }
 
-    /// Blocks a user, or ends the blocking.
+    /// Blocks or unblocks a user.
     ///
     /// # Errors
-    /// When the user id is invalid, too many users are blocked, or the call fails.
+    /// Fails if the user id is invalid, the block list is full, or no server is available.
     pub async fn set_blocked(&self, user: &str, blocked: bool) -> Result<(), Error> {
         let request = SetBlockedRequest {
             user: user.to_owned(),
@@ -262,10 +267,10 @@ impl AccountClient {
         Ok(())
     }
 
-    /// The blocked users.
+    /// Returns the blocked users.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Fails if the credentials are rejected or no server is available.
     pub async fn list_blocked(&self) -> Result<Vec<String>, Error> {
         let call = async |mut client: Stub, request| client.list_blocked(request).await;
         let blocked = self
@@ -275,10 +280,10 @@ impl AccountClient {
         Ok(blocked.users)
     }
 
-    /// The contact list, and the open questions of people who are not in it.
+    /// Returns the contact list, including pending subscription requests from non-contacts.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Fails if the credentials are rejected or no server is available.
     pub async fn list_contacts(&self) -> Result<Vec<Contact>, Error> {
         let call = async |mut client: Stub, request| client.list_contacts(request).await;
         let list = self
@@ -288,10 +293,10 @@ impl AccountClient {
         Ok(list.contacts)
     }
 
-    /// Which of these phone numbers have an account. At most 1,000 at once.
+    /// Returns the phone numbers that have an account. Accepts at most 1,000 per call.
     ///
     /// # Errors
-    /// When the user has looked up too many numbers, or the call fails.
+    /// Fails if the user has looked up too many numbers or no server is available.
     pub async fn find_contacts(&self, phones: Vec<String>) -> Result<Vec<FoundContact>, Error> {
         let request = FindContactsRequest {
             phones,
@@ -301,20 +306,21 @@ impl AccountClient {
         Ok(self.calls.call(Stub::new, request, call).await?.contacts)
     }
 
-    /// Adds a person to the contact list, changes the entry, or removes it.
+    /// Adds, updates or removes a contact.
     ///
     /// # Errors
-    /// When the user id or a name is invalid, the list is full, or the call fails.
+    /// Fails if the user id or a name is invalid, the contact list is full, or no server is
+    /// available.
     pub async fn set_contact(&self, request: SetContactRequest) -> Result<(), Error> {
         let call = async |mut client: Stub, request| client.set_contact(request).await;
         self.calls.call(Stub::new, request, call).await?;
         Ok(())
     }
 
-    /// Agrees with a person on who sees when the other one is online.
+    /// Requests, grants or cancels a presence subscription with another user.
     ///
     /// # Errors
-    /// When the user id is invalid, the contact list is full, or the call fails.
+    /// Fails if the user id is invalid, the contact list is full, or no server is available.
     pub async fn subscribe(&self, user: &str, action: Subscription) -> Result<(), Error> {
         let request = SubscribeRequest {
             user: user.to_owned(),
@@ -325,10 +331,11 @@ impl AccountClient {
         Ok(())
     }
 
-    /// What a user shows to this one. Empty for somebody who shows nothing, or has no account.
+    /// Returns a user's profile as visible to this user. It is empty if the profile is hidden or
+    /// the account does not exist.
     ///
     /// # Errors
-    /// When the user id is invalid, or the call fails.
+    /// Fails if the user id is invalid or no server is available.
     pub async fn profile(&self, user: &str) -> Result<Profile, Error> {
         let request = GetProfileRequest {
             user: user.to_owned(),
@@ -337,20 +344,22 @@ impl AccountClient {
         Ok(self.calls.call(Stub::new, request, call).await?)
     }
 
-    /// Sets what other people see of this user.
+    /// Sets this user's profile.
     ///
     /// # Errors
-    /// When the name or the picture is too large, or the call fails.
+    /// Fails if the name or avatar is too large, or no server is available.
     pub async fn set_profile(&self, profile: Profile) -> Result<(), Error> {
         let call = async |mut client: Stub, request| client.set_profile(request).await;
         self.calls.call(Stub::new, profile, call).await?;
         Ok(())
     }
 
-    /// Creates a group with these members and this user. Messages to its address go to all of them.
+    /// Creates a group containing `members` and this user. Messages to its address are delivered to
+    /// all of them.
     ///
     /// # Errors
-    /// When the name is empty or too long, there are too many members, or the call fails.
+    /// Fails if the name is empty or too long, there are too many members, or no server is
+    /// available.
     pub async fn create_group(&self, name: &str, members: Vec<String>) -> Result<Group, Error> {
         let request = CreateGroupRequest {
             group: format!("group.{}", Uuid::new_v4().simple()),
@@ -361,20 +370,20 @@ impl AccountClient {
         Ok(self.calls.call(Stub::new, request, call).await?)
     }
 
-    /// Changes the name, the members and the rules of a group. Every member may leave.
+    /// Changes a group's name, members or rules. Any member may leave.
     ///
     /// # Errors
-    /// When this user has no right to do so, there are too many members, or the call fails.
+    /// Fails if this user lacks permission, there are too many members, or no server is available.
     pub async fn change_group(&self, request: ChangeGroupRequest) -> Result<(), Error> {
         let call = async |mut client: Stub, request| client.change_group(request).await;
         self.calls.call(Stub::new, request, call).await?;
         Ok(())
     }
 
-    /// Makes a code with which anybody may join a group. The code before it ends.
+    /// Creates an invite code that lets anyone join a group, and revokes the previous code.
     ///
     /// # Errors
-    /// When this user is no administrator of the group, or the call fails.
+    /// Fails if this user is not a group administrator or no server is available.
     pub async fn create_group_invite(&self, group: &str) -> Result<String, Error> {
         let request = CreateGroupInviteRequest {
             group: group.to_owned(),
@@ -383,10 +392,10 @@ impl AccountClient {
         Ok(self.calls.call(Stub::new, request, call).await?.code)
     }
 
-    /// Joins a group with a code.
+    /// Joins a group using an invite code.
     ///
     /// # Errors
-    /// When the code is not valid any more, the group is full, or the call fails.
+    /// Fails if the code is no longer valid, the group is full, or no server is available.
     pub async fn join_group(&self, group: &str, code: &str) -> Result<Group, Error> {
         let request = JoinGroupRequest {
             group: group.to_owned(),
@@ -396,10 +405,10 @@ impl AccountClient {
         Ok(self.calls.call(Stub::new, request, call).await?)
     }
 
-    /// A group with its members.
+    /// Returns a group and its members.
     ///
     /// # Errors
-    /// When this user is not a member, or the call fails.
+    /// Fails if this user is not a member or no server is available.
     pub async fn group(&self, group: &str) -> Result<Group, Error> {
         let request = GetGroupRequest {
             group: group.to_owned(),
@@ -408,11 +417,11 @@ impl AccountClient {
         Ok(self.calls.call(Stub::new, request, call).await?)
     }
 
-    /// Which members have a message that this user has sent to a group, and who has read it. `seq` is from the message's
-    /// [`Answer::place`](crate::Answer::place).
+    /// Returns which members have received and read a group message sent by this user. `seq` comes
+    /// from the message's [`Answer::message_ref`](crate::Answer::message_ref).
     ///
     /// # Errors
-    /// When there is no such message, or the call fails.
+    /// Fails if the message does not exist or no server is available.
     pub async fn group_receipts(&self, group: &str, seq: u64) -> Result<GroupReceipts, Error> {
         let request = GetGroupReceiptsRequest {
             group: group.to_owned(),
@@ -422,21 +431,22 @@ impl AccountClient {
         Ok(self.calls.call(Stub::new, request, call).await?)
     }
 
-    /// The groups that this user belongs to, without their members.
+    /// Returns the groups that this user belongs to, without their members.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Fails if the credentials are rejected or no server is available.
     pub async fn list_groups(&self) -> Result<Vec<Group>, Error> {
         let call = async |mut client: Stub, request| client.list_groups(request).await;
         let list = self.calls.call(Stub::new, ListGroupsRequest {}, call);
         Ok(list.await?.groups)
     }
 
-    /// Sets the code of the registration lock, 6 to 64 characters; an empty code removes the lock. `current` is the current
-    /// code, or empty if there is no lock.
+    /// Sets the registration lock code (6 to 64 characters); an empty code removes the lock.
+    /// `current` is the current code, or empty if there is no lock.
     ///
     /// # Errors
-    /// `LOCKED` if the current code is missing or wrong; when the new code is too short or too long, or the call fails.
+    /// `LOCKED` if the current code is missing or wrong. Also fails if the new code is too short or
+    /// too long, or no server is available.
     pub async fn set_registration_lock(&self, code: &str, current: &str) -> Result<(), Error> {
         let request = SetRegistrationLockRequest {
             lock: code.to_owned(),
@@ -447,12 +457,15 @@ impl AccountClient {
         Ok(())
     }
 
-    /// Erases the account with its queue and all devices. `lock` is the code of the registration lock; empty for none.
+    /// Erases the account, its queue and all its devices. `lock` is the registration lock code, or
+    /// empty if there is none.
     ///
     /// # Errors
-    /// `LOCKED` if the code is missing or wrong; when the credentials are not accepted, or the call fails.
+    /// `LOCKED` if the code is missing or wrong. Also fails if the credentials are rejected or no
+    /// server is available.
     pub async fn delete(self, lock: &str) -> Result<(), Error> {
-        // If the answer to the deletion is lost, the retry finds no device. So the credentials are checked before.
+        // If the deletion's response is lost, the retry fails to authenticate, so verify the
+        // credentials first.
         self.list_devices().await?;
         let request = DeleteAccountRequest {
             user: self.user,
@@ -475,7 +488,7 @@ impl AccountClient {
 mod tests {
     use super::*;
 
-    /// The header that docs/PROTOCOL.md describes, for clients in other languages.
+    /// The header matches docs/PROTOCOL.md, which clients in other languages follow.
     #[test]
     fn basic_auth_header_contains_device_key() {
         let credentials = Credentials {
@@ -485,7 +498,11 @@ mod tests {
             key: Bytes::from_static(&[7; 32]),
         };
         let header = basic_auth_header(&credentials);
-        let pair = STANDARD.decode(header.strip_prefix("Basic ").expect("the scheme"));
+        let pair = STANDARD.decode(
+            header
+                .strip_prefix("Basic ")
+                .expect("the header uses the Basic scheme"),
+        );
         let key = "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc=";
         let expected = format!("+4915112345678/3:{key}");
         assert_eq!(pair.expect("base64"), expected.as_bytes());

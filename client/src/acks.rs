@@ -1,4 +1,5 @@
-//! The cumulative acknowledgement. One is in flight at a time; the newest requested cursor follows, until it is committed.
+//! Cumulative acknowledgements. One is in flight at a time, followed by the latest requested cursor
+//! until that is committed.
 
 use roost_api::v1;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
@@ -9,12 +10,12 @@ use crate::error::{Error, ServerError};
 use crate::inbox::Rewind;
 use crate::message::Cursor;
 
-/// What the caller wants acknowledged.
+/// The positions that the caller has requested to acknowledge.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AckTarget {
     pub(crate) cursor: Option<Cursor>,
     pub(crate) receipts: Option<u64>,
-    /// The last rewind. The caller may still acknowledge entries from before it.
+    /// The most recent rewind. The caller may still acknowledge entries that predate it.
     pub(crate) rewind: Rewind,
 }
 
@@ -24,15 +25,15 @@ pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
 pub(crate) struct Acks {
     requested: watch::Receiver<AckTarget>,
     committed: Option<Cursor>,
-    /// How far this session has delivered entries. The server rejects an acknowledgement beyond that.
+    /// Highest cursor delivered in this session. The server rejects acknowledgements beyond it.
     delivered: Option<Cursor>,
-    /// How far any session has delivered entries.
+    /// Highest cursor delivered in any session.
     received: Option<Cursor>,
-    /// How far this session has acknowledged. The server frees window room only for acknowledgements of this session,
-    /// so it also gets those that were committed through another session.
+    /// Highest cursor acknowledged in this session. The server frees window capacity only for this
+    /// session's acknowledgements, so cursors committed through another session are sent again.
     acked: Option<Cursor>,
     in_flight: Option<Cursor>,
-    /// Rejected permanently; never sent again.
+    /// The permanently rejected cursor, which is never resent.
     rejected: Option<(Cursor, ServerError)>,
     receipts_sent: Option<u64>,
     not_before: Option<Instant>,
@@ -58,7 +59,7 @@ impl Acks {
         }
     }
 
-    /// `committed` is the device's cursor, from the server's welcome.
+    /// Handles a new session. `committed` is the device's cursor from the server's welcome.
     pub(crate) fn on_connected(&mut self, committed: Option<Cursor>) {
         if let Some(committed) = committed {
             self.delivered(committed);
@@ -67,7 +68,8 @@ impl Acks {
         }
     }
 
-    /// Forgets all positions, because a restore has discarded their history. The welcome follows.
+    /// Resets all positions after a restore has discarded their history. The welcome is handled
+    /// next.
     pub(crate) fn rewind(&mut self, rewind: &Rewind) {
         (self.committed, self.rejected) = (None, None);
         self.received = Some(rewind.to);
@@ -76,7 +78,7 @@ impl Acks {
         }
     }
 
-    /// This session has delivered everything up to `up_to`.
+    /// Records that this session has delivered everything up to `up_to`.
     pub(crate) fn delivered(&mut self, up_to: Cursor) {
         self.delivered = self.delivered.max(Some(up_to));
         self.received = self.received.max(self.delivered);
@@ -90,7 +92,7 @@ impl Acks {
         self.not_before = None;
     }
 
-    /// The caller has stored everything up to this cursor.
+    /// Returns the cursor up to which the caller has stored all entries.
     pub(crate) fn requested(&self) -> Option<Cursor> {
         self.requested.borrow().cursor
     }
@@ -104,7 +106,7 @@ impl Acks {
         self.outstanding().is_none()
     }
 
-    /// Answers once everything up to `cursor` is committed.
+    /// Registers `reply` to be notified once everything up to `cursor` is committed.
     pub(crate) fn add_waiter(
         &mut self,
         cursor: Cursor,
@@ -149,7 +151,7 @@ impl Acks {
         revision.map(|revision| v1::ReceiptAck { revision })
     }
 
-    /// Returns the rejection if the acknowledgement was rejected permanently.
+    /// Handles an ack response. Returns the rejection if it is permanent.
     pub(crate) fn handle_response(
         &mut self,
         response: v1::AckResponse,
@@ -177,7 +179,7 @@ impl Acks {
             self.not_before = Some(now + delay.max(rejection.retry_after.unwrap_or_default()));
             return None;
         }
-        // A later cursor would be rejected for the same reason, so it counts as rejected, too.
+        // A later cursor would be rejected for the same reason, so treat it as rejected too.
         let sent = sent.max(self.requested())?;
         self.rejected = Some((sent, rejection.clone()));
         self.notify_waiters();
@@ -190,7 +192,7 @@ impl Acks {
         }
     }
 
-    /// The requested cursor, if it is neither committed nor rejected.
+    /// Returns the requested cursor, unless it is committed or rejected.
     fn outstanding(&self) -> Option<Cursor> {
         self.unrejected()
             .filter(|requested| Some(*requested) > self.committed)
@@ -202,10 +204,12 @@ impl Acks {
             .filter(|requested| Some(*requested) > rejected)
     }
 
-    /// The cursor to send in this session. Entries that only an earlier session delivered are delivered again first.
+    /// Returns the cursor to send in this session. Entries delivered only by an earlier session
+    /// must be redelivered first.
     fn next_cursor(&self) -> Option<Cursor> {
         let requested = self.unrejected()?;
-        // No session has delivered entries up to this cursor. It is sent anyway, so that the server rejects it.
+        // If no session has delivered up to this cursor, send it anyway so that the server rejects
+        // it.
         let due = if Some(requested) <= self.received {
             self.delivered
                 .map_or(requested, |delivered| requested.min(delivered))

@@ -1,4 +1,4 @@
-//! How long to pause after a failure: exponential, bounded, with jitter.
+//! Capped exponential backoff with jitter.
 
 use std::time::Duration;
 
@@ -20,17 +20,18 @@ impl Backoff {
         }
     }
 
-    /// Resets the back-off after a success: the next pause is short.
+    /// Resets the backoff after a success.
     pub(crate) fn reset(&mut self) {
         self.failures = 0;
     }
 
-    /// Whether there was exactly one failure since the last success.
+    /// Whether exactly one failure has occurred since the last success.
     pub(crate) fn is_first_failure(&self) -> bool {
         self.failures == 1
     }
 
-    /// The pause after one more failure, between half and all of the exponential step.
+    /// Records a failure and returns the delay, between 50% and 100% of the current exponential
+    /// step.
     pub(crate) fn next_delay(&mut self) -> Duration {
         let ceiling = self
             .min

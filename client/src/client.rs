@@ -1,4 +1,4 @@
-//! [`Client`], the handle that a caller uses.
+//! [`Client`], the public handle to a session.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -23,13 +23,13 @@ use crate::options::{Options, SendOptions};
 use crate::servers::ServerList;
 use crate::streams::{Entries, EphemeralEvents, Events, Receipts};
 
-/// Commands queued for the background task.
+/// Maximum number of commands queued for the background task.
 const COMMANDS_MAX: usize = 256;
-/// Entries queued for the caller. The window limits what waits behind them.
+/// Maximum number of entries queued for the caller. The window limits the backlog behind them.
 const ENTRIES_MAX: usize = 64;
-/// Signals queued for the caller. Further ones are lost.
+/// Maximum number of ephemeral events queued for the caller. Further events are dropped.
 const EPHEMERAL_EVENTS_MAX: usize = 1024;
-/// How far slow streams may fall behind before they are told that they lag.
+/// Number of items that a slow stream may fall behind before it reports lag.
 struct LagLimits {
     receipts_max: usize,
     events_max: usize,
@@ -39,19 +39,22 @@ const NETWORK_LAG_LIMITS: LagLimits = LagLimits {
     receipts_max: 4096,
     events_max: 256,
 };
-/// A server has a client for each of its sessions, and a stream takes its memory at once.
+/// Smaller limits for clients embedded in a server, which has one per session. Each stream
+/// allocates its buffer up front.
 const EMBEDDED_LAG_LIMITS: LagLimits = LagLimits {
     receipts_max: 16,
     events_max: 4,
 };
-/// Read marks without an answer. Beyond this number [`Client::mark_read`] waits.
+/// Maximum number of pending read marks. At the limit, [`Client::mark_read`] waits.
 const READS_MAX: usize = 1024;
-/// The same for one conversation.
+/// Maximum number of pending read marks per conversation.
 const CONVERSATION_READS_MAX: usize = 256;
-/// Callers that wait for an acknowledgement. Beyond this number [`Client::acked`] first waits for room.
+/// Maximum number of callers waiting for an acknowledgement. At the limit, [`Client::acked`] first
+/// waits for a free slot.
 const ACK_WAITERS_MAX: usize = 1024;
 
-/// A device's session with the cluster. Dropping it ends the session at once; [`close`](Self::close) flushes first.
+/// A device's session with the cluster. Dropping it closes the session immediately;
+/// [`close`](Self::close) flushes first.
 #[derive(Debug)]
 pub struct Client {
     commands: mpsc::Sender<Box<Command>>,
@@ -71,10 +74,11 @@ pub struct Client {
 }
 
 impl Client {
-    /// Starts the client. It connects, and reconnects, in the background until it ends. Needs a tokio runtime.
+    /// Starts the client, which connects and reconnects in the background until it is closed.
+    /// Requires a tokio runtime.
     ///
     /// # Errors
-    /// When the options are invalid. An unreachable server is not an error.
+    /// Fails if the options are invalid. An unreachable server is not an error.
     pub fn connect(options: Options) -> Result<Self, Error> {
         options.validate()?;
         let servers = ServerList::new(&options.servers)?;
@@ -83,11 +87,12 @@ impl Client {
         Ok(Self::start(options, transport, &NETWORK_LAG_LIMITS))
     }
 
-    /// Starts a client for a server that speaks another protocol with its own clients. The client has one session over these
-    /// streams, and ends with it. `options.servers` are not used.
+    /// Starts a client embedded in a server that speaks another protocol to its own clients. The
+    /// client runs a single session over the given streams and terminates with it.
+    /// `options.servers` is ignored.
     ///
     /// # Errors
-    /// When the options are invalid.
+    /// Fails if the options are invalid.
     pub fn connect_once(
         options: Options,
         outbound: mpsc::Sender<Box<ClientFrame>>,
@@ -149,10 +154,10 @@ impl Client {
         client
     }
 
-    /// Waits until the client has a session, and returns the name of the node.
+    /// Waits until a session is established and returns the node's name.
     ///
     /// # Errors
-    /// When the client has ended.
+    /// Fails if the client has terminated.
     pub async fn ready(&self) -> Result<String, Error> {
         let mut phase = self.phase.clone();
         let phase = phase
@@ -165,7 +170,7 @@ impl Client {
         }
     }
 
-    /// Waits until the client has ended, and returns the reason.
+    /// Waits until the client terminates and returns the reason.
     pub async fn ended(&self) -> Error {
         let mut phase = self.phase.clone();
         let phase = phase
@@ -177,13 +182,13 @@ impl Client {
         }
     }
 
-    /// The current problem, if there is one.
+    /// Returns the current connection problem, if any.
     #[must_use]
     pub fn connection_state(&self) -> Option<ConnectionState> {
         self.connection_state.borrow().clone()
     }
 
-    /// Waits until there is a problem, and returns it; `None` when the client has ended.
+    /// Waits for a connection problem and returns it, or `None` if the client has terminated.
     pub async fn wait_for_problem(&self) -> Option<ConnectionState> {
         let mut connection_state = self.connection_state.clone();
         let connection_state = connection_state.wait_for(Option::is_some).await;
@@ -192,12 +197,13 @@ impl Client {
             .and_then(|connection_state| connection_state.clone())
     }
 
-    /// Queues a message. Waits while `pending_max` messages are unanswered, or `conversation_pending_max` to this
-    /// recipient. Messages to one recipient are sent in the order in which these calls return. The returned handle
-    /// gives the answer; the message is sent even if the handle is dropped.
+    /// Queues a message. Waits while `pending_max` messages are pending in total, or
+    /// `conversation_pending_max` for this recipient. Messages to the same recipient are sent in
+    /// the order in which these calls return. The returned handle resolves to the response; the
+    /// message is sent even if the handle is dropped.
     ///
     /// # Errors
-    /// When the client has ended.
+    /// Fails if the client has terminated.
     pub async fn send(
         &self,
         to: impl Into<String>,
@@ -230,11 +236,12 @@ impl Client {
         })
     }
 
-    /// Waits until an accepted message is `Delivered` or `Read`, or has expired. Needs a client with `Options::watch`.
-    /// Reconnects do not end the wait.
+    /// Waits until an accepted message is `Delivered` or `MarkRead`, or has expired. Requires
+    /// `Options::watch`. The wait survives reconnects.
     ///
     /// # Errors
-    /// When the client does not watch receipts, the server no longer remembers the message, or the client has ended.
+    /// Fails if the client does not watch receipts, the server no longer tracks the message, or the
+    /// client has terminated.
     pub async fn wait_status(
         &self,
         response: &SendResult,
@@ -257,33 +264,34 @@ impl Client {
         self.await_reply(settled).await
     }
 
-    /// The entries of the user's own queue. Needs a client with `Options::attach`.
+    /// Returns the stream of entries in the user's queue. Requires `Options::attach`.
     #[must_use]
     pub fn entries(&self) -> Entries {
         Entries(Arc::clone(&self.entries))
     }
 
-    /// Who of the user's contacts is online, and who is writing to the user. Needs a client with `Options::attach`.
+    /// Returns the stream of ephemeral events, such as contacts' presence and typing notifications.
+    /// Requires `Options::attach`.
     #[must_use]
     pub fn ephemeral_events(&self) -> EphemeralEvents {
         EphemeralEvents(Arc::clone(&self.ephemeral_events))
     }
 
-    /// Shows the user's presence to the contacts that may see it. They also learn when the client has ended. Needs a client
-    /// with `Options::attach`.
+    /// Publishes the user's presence to the contacts allowed to see it. They are also notified when
+    /// the client terminates. Requires `Options::attach`.
     ///
     /// # Errors
-    /// When the client has ended.
+    /// Fails if the client has terminated.
     pub async fn set_presence(&self, presence: Presence) -> Result<(), Error> {
         self.send_ephemeral(String::new(), ephemeral_event::Event::Presence(presence))
             .await
     }
 
-    /// Asks a contact for his presence. [`signals`](Self::signals) yields the answer, if he is online and allows it. He is told the
-    /// given presence of this user.
+    /// Requests a contact's presence and sends them `own_presence`. If the contact is online and
+    /// allows it, [`ephemeral_events`](Self::ephemeral_events) yields the response.
     ///
     /// # Errors
-    /// When the client has ended.
+    /// Fails if the client has terminated.
     pub async fn probe_presence(
         &self,
         contact: impl Into<String>,
@@ -296,11 +304,11 @@ impl Client {
         .await
     }
 
-    /// Tells another user whether this one is writing a message to him. Lost without a session. Needs a client with
+    /// Sends a typing notification to another user. It is dropped if there is no session. Requires
     /// `Options::attach`.
     ///
     /// # Errors
-    /// When the client has ended.
+    /// Fails if the client has terminated.
     pub async fn set_typing(&self, to: impl Into<String>, typing: bool) -> Result<(), Error> {
         self.send_ephemeral(to.into(), ephemeral_event::Event::Typing(typing))
             .await
@@ -315,20 +323,20 @@ impl Client {
         self.send_command(Command::Ephemeral(event)).await
     }
 
-    /// Receipts that arrive from now on.
+    /// Subscribes to future receipts.
     #[must_use]
     pub fn receipts(&self) -> Receipts {
         subscribe(&self.receipts).into()
     }
 
-    /// Events of the session from now on.
+    /// Subscribes to future session events.
     #[must_use]
     pub fn events(&self) -> Events {
         subscribe(&self.events).into()
     }
 
-    /// Acknowledges everything up to `cursor`: the caller has stored it, and the server may delete it. Cumulative;
-    /// returns at once.
+    /// Acknowledges everything up to `cursor`: the caller has stored it, and the server may delete
+    /// it. Cumulative; returns immediately.
     ///
     /// Pass cursors in the order in which they arrived. If the server is restored twice, later
     /// cursors can be lower than earlier ones.
@@ -343,7 +351,7 @@ impl Client {
         });
     }
 
-    /// Acknowledges receipts up to `revision` for this device. Cumulative; returns at once.
+    /// Acknowledges receipts up to `revision` for this device. Cumulative; returns immediately.
     pub fn ack_receipts(&self, revision: u64) {
         self.ack_target.send_if_modified(|ack_target| {
             let newer = Some(revision) > ack_target.receipts;
@@ -357,7 +365,7 @@ impl Client {
     /// Waits until an acknowledgement up to `cursor` is committed.
     ///
     /// # Errors
-    /// When the acknowledgement was rejected permanently, or the client has ended.
+    /// Fails if the acknowledgement is permanently rejected or the client has terminated.
     pub async fn acked(&self, cursor: Cursor) -> Result<Cursor, Error> {
         let acked = Arc::clone(&self.acked);
         let permit = self.unless_ended(acked.acquire_owned()).await?;
@@ -367,11 +375,12 @@ impl Client {
         self.await_reply(committed).await
     }
 
-    /// Tells the user or group `from` that all messages up to `up_to` were read. The mark is sent when the
-    /// acknowledgement up to `up_to` is committed. This call returns when the mark is committed.
+    /// Marks all messages from the user or group `from` as read, up to `up_to`. The mark is sent
+    /// once the acknowledgement up to `up_to` is committed, and this call returns once the mark is
+    /// committed.
     ///
     /// # Errors
-    /// When the mark was rejected permanently, or the client has ended.
+    /// Fails if the mark is permanently rejected or the client has terminated.
     pub async fn mark_read(
         &self,
         from: impl Into<MessageSource>,
@@ -387,12 +396,12 @@ impl Client {
         self.await_reply(marked).await
     }
 
-    /// Waits until acknowledgements are committed, at most `close_timeout`, and ends the session. Unanswered messages
-    /// get [`Error::Closed`].
+    /// Waits up to `close_timeout` for acknowledgements to commit, then closes the session. Pending
+    /// messages fail with [`Error::Closed`].
     pub async fn close(self) {
         let (reply, closed) = oneshot::channel();
         if self.send_command(Command::Close(reply)).await.is_ok() {
-            // A channel dropped without an answer also means that the client has ended.
+            // A dropped channel also means that the client has terminated.
             let _ = closed.await;
         }
     }
@@ -422,7 +431,7 @@ impl Client {
     }
 }
 
-/// After the client has ended the stream is empty.
+/// Subscribes to a broadcast channel. The stream is empty if the client has terminated.
 fn subscribe<T: Clone>(sender: &broadcast::WeakSender<T>) -> broadcast::Receiver<T> {
     match sender.upgrade() {
         Some(sender) => sender.subscribe(),
@@ -430,7 +439,8 @@ fn subscribe<T: Clone>(sender: &broadcast::WeakSender<T>) -> broadcast::Receiver
     }
 }
 
-/// The future answer to one send. It is final: accepted, or rejected permanently. The client retries retryable rejections itself.
+/// A future for the final response to a send: accepted or permanently rejected. Retryable
+/// rejections are retried automatically.
 #[derive(Debug)]
 pub struct SendHandle {
     id: String,
@@ -439,7 +449,7 @@ pub struct SendHandle {
 }
 
 impl SendHandle {
-    /// The message's id.
+    /// Returns the message id.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
@@ -452,7 +462,7 @@ impl Future for SendHandle {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(match ready!(Pin::new(&mut self.response).poll(context)) {
             Ok(result) => result,
-            // The task has dropped the channel: the client has ended.
+            // The task dropped the channel, so the client has terminated.
             Err(_) => Err(match &*self.phase.borrow() {
                 SessionState::Terminated(error) => error.clone(),
                 SessionState::Connecting | SessionState::Connected { .. } => Error::Closed,

@@ -1,4 +1,5 @@
-//! A clock that also runs while the machine sleeps, and the server's clock as estimated from its welcome.
+//! A clock that keeps running during system suspend, and the server's clock as estimated from its
+//! welcome.
 
 use std::time::Duration;
 
@@ -7,11 +8,13 @@ use tokio::time::Instant;
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const SUSPEND_AWARE_CLOCK: ClockId = ClockId::Boottime;
-/// On Apple's systems this clock includes sleep. Elsewhere a message sent after a sleep may be dated too early.
+/// On Apple platforms this clock includes suspend time. Elsewhere, a message sent after a suspend
+/// may get too early a timestamp.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const COUNTS_SLEEP: ClockId = ClockId::Monotonic;
 
-/// A point in time for measuring. `Instant` is for waiting: its clock stops while the machine sleeps.
+/// A point in time that includes suspend time, used for measuring. Timers use `Instant`, which
+/// stops during suspend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(Duration);
 
@@ -27,7 +30,7 @@ impl Moment {
     }
 }
 
-/// Measures how long the machine has slept since this value was created.
+/// Measures how long the machine has been suspended since this value was created.
 #[derive(Debug)]
 pub(crate) struct SuspendTimer {
     started: Instant,
@@ -55,7 +58,7 @@ pub(crate) struct ServerClock {
 }
 
 impl ServerClock {
-    /// Milliseconds since the Unix epoch.
+    /// Returns the server time at `moment`, in milliseconds since the Unix epoch.
     pub(crate) fn at(&self, moment: Moment) -> u64 {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         match moment.0.checked_sub(self.at.0) {
@@ -75,7 +78,7 @@ pub(crate) mod tests {
         static SUSPENDED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     }
 
-    /// Simulates a sleep of the machine for clients in this thread.
+    /// Simulates a system suspend for clients on this thread.
     pub(crate) fn simulate_suspend(duration: Duration) {
         SUSPENDED.set(SUSPENDED.get() + duration);
     }

@@ -1,4 +1,4 @@
-//! One session on the wire: connect, exchange greetings, then two streams of frames.
+//! A single session on the wire: connection, handshake, then a stream of frames in each direction.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -16,13 +16,13 @@ use tonic::Status;
 use crate::error::{Error, ServerError, describe_grpc_status};
 use crate::tls::{TlsVerifier, endpoint, is_plaintext_server};
 
-/// Frames buffered between the client's task and the transport.
+/// Number of frames buffered between the client's task and the transport.
 const OUTBOUND_FRAMES: usize = 64;
-/// The largest frame accepted. A server sends at most one window of bodies at once.
+/// Maximum accepted frame size. A server sends at most one window of message bodies at a time.
 const FRAME_BYTES_MAX: usize = 64 << 20;
-/// How long a server may take to greet before a second server is asked, too.
+/// Time to wait for a server's welcome before also trying a second server.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
-/// Bytes that the server may send before the client has read them.
+/// HTTP/2 stream window: the number of unread bytes that the server may send.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
 pub(crate) struct Connection {
@@ -30,27 +30,28 @@ pub(crate) struct Connection {
     pub(crate) inbound: BoxStream<'static, Result<ServerFrame, Status>>,
 }
 
-/// Why there is no session, or why the session ended.
+/// Reason a session could not be established or was closed.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// Try again.
+    /// The connection failed; retry.
     Lost(String),
-    /// Try again at the servers and after the pause that the server named.
+    /// Retry with the servers and after the delay that the server specified.
     Redirect {
         reason: String,
         servers: Vec<String>,
         after: Duration,
     },
-    /// Attach again without a cursor.
+    /// Reattach without a cursor.
     BadCursor(ServerError),
-    /// Never try again.
+    /// Do not retry.
     Fatal(Error),
 }
 
 impl Connection {
-    /// Connects to the server that greets first of the two, and also returns its name. The second server is asked only
-    /// when the first is silent: a frozen or disconnected host rejects nothing, and waiting for it would take the whole
-    /// time limit. The unused session never sends another frame, so the server attaches nothing to it.
+    /// Connects to whichever of two servers responds first, and also returns its name. The second
+    /// is tried only if the first is slow: a frozen or partitioned host does not refuse
+    /// connections, so waiting for it would use up the entire timeout. The unused session never
+    /// sends another frame, so the server attaches nothing to it.
     pub(crate) async fn open_hedged(
         server: String,
         other: String,
@@ -82,7 +83,7 @@ impl Connection {
         }
     }
 
-    /// Connects and sends the hello. The first frame that comes back must be a welcome.
+    /// Connects and sends the hello. The first frame received must be a welcome.
     async fn open(
         server: String,
         authorities: Option<TlsVerifier>,
@@ -97,7 +98,7 @@ impl Connection {
         {
             Ok(result) => result,
             Err(_) => Err(Failure::Lost(format!(
-                "{server} did not answer within {time_limit:?}"
+                "{server} did not respond within {time_limit:?}"
             ))),
         }
     }
@@ -111,16 +112,17 @@ impl Connection {
             Failure::Lost(format!("{server}: {}", root_cause(error)))
         };
         let channel = endpoint(server, authorities)
-            .map_err(|_| Failure::Fatal(Error::Invalid(format!("{server} is not a URL"))))?
+            .map_err(|_| Failure::Fatal(Error::Invalid(format!("{server} is not a valid URL"))))?
             .tcp_nodelay(true)
-            // A session is one call, so the server need not keep its headers for the next call.
+            // A session is a single call, so the server need not keep a header table for later
+            // calls.
             .http2_header_table_size(0)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .connect()
             .await
             .map_err(|error| lost(&error))?;
         let (outbound, frames) = mpsc::channel(OUTBOUND_FRAMES);
-        // The server answers only after the hello.
+        // The server responds only after receiving the hello.
         send_hello(&outbound, hello).await?;
         let inbound = MessagingClient::new(channel)
             .max_decoding_message_size(FRAME_BYTES_MAX)
@@ -132,7 +134,7 @@ impl Connection {
         Self { outbound, inbound }.await_welcome(server).await
     }
 
-    /// Sends the hello over streams that exist already. The first frame that comes back must be a welcome.
+    /// Sends the hello over existing streams. The first frame received must be a welcome.
     pub(crate) async fn handshake_existing(
         self,
         server: &str,
@@ -143,7 +145,7 @@ impl Connection {
         match timeout(time_limit, self.await_welcome(server)).await {
             Ok(result) => result,
             Err(_) => Err(Failure::Lost(format!(
-                "{server} did not answer within {time_limit:?}"
+                "{server} did not respond within {time_limit:?}"
             ))),
         }
     }
@@ -155,7 +157,7 @@ impl Connection {
             Some(server_frame::Frame::Welcome(welcome)) => Ok((self, welcome)),
             Some(server_frame::Frame::Goodbye(goodbye)) => Err(failure_from_goodbye(goodbye)),
             Some(_) => Err(Failure::Lost(format!("{server} did not send a welcome"))),
-            None => Err(Failure::Lost(format!("{server} ended the session"))),
+            None => Err(Failure::Lost(format!("{server} closed the session"))),
         }
     }
 }
@@ -179,12 +181,15 @@ pub(crate) fn failure_from_goodbye(goodbye: v1::Goodbye) -> Failure {
         after: Duration::from_millis(goodbye.after_ms).max(retry_after.unwrap_or_default()),
     };
     match rejection {
-        None => redirect("the server said goodbye".to_owned(), None),
+        None => redirect(
+            "the server closed the session with a goodbye".to_owned(),
+            None,
+        ),
         Some(rejection) => match rejection.code {
             Code::Unauthenticated => Failure::Fatal(Error::Unauthenticated(rejection)),
             Code::Displaced => Failure::Fatal(Error::Displaced),
             Code::BadCursor => Failure::BadCursor(rejection),
-            // The node is broken; another node may work.
+            // This node is failing, but another may work.
             Code::Internal | Code::Unspecified => redirect(rejection.to_string(), None),
             _ if rejection.retryable => redirect(rejection.to_string(), rejection.retry_after),
             _ => Failure::Fatal(Error::SessionTerminated(rejection)),
@@ -205,12 +210,12 @@ pub(crate) fn failure_from_status(server: &str, status: &tonic::Status) -> Failu
     }
 }
 
-/// The innermost cause. The outer text "transport error" does not help.
+/// Returns the innermost cause, because the outer "transport error" message is not helpful.
 pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     match causes.last() {
         Some(cause) if is_plaintext_server(cause) => {
-            "this port does not use TLS: write http:// before its address".to_owned()
+            "this port does not use TLS: prefix its address with http://".to_owned()
         }
         Some(cause) => cause.to_string(),
         None => error.to_string(),

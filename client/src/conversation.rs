@@ -1,9 +1,11 @@
-//! One conversation: its unanswered messages, in order and numbered, and how they are sent and sent again.
+//! A single conversation: its ordered, numbered pending messages, and the logic for sending and
+//! resending them.
 //!
-//! Messages are never reordered. After a retryable rejection the conversation stalls until everything in flight is
-//! answered, pauses, and then continues from its first unanswered message, with the same ids. It continues under a new
-//! chain when the server no longer knows the chain, or expects a position before the first unanswered message. A new
-//! chain is always safe, because the server recognizes a message by its id.
+//! Messages are never reordered. After a retryable rejection, the conversation stalls until all
+//! in-flight messages have a response, backs off, and then resumes from its first pending message
+//! with the same ids. It switches to a new producer id if the server no longer knows the current
+//! one, or expects a position before the first pending message. A new producer id is always safe,
+//! because the server deduplicates by message id.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -19,16 +21,16 @@ use crate::message::{Outgoing, SendResult};
 
 pub(crate) type Reply = oneshot::Sender<Result<SendResult, Error>>;
 
-/// What the rest of the client must do after an answer.
+/// The action that the rest of the client must take after a response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ResponseOutcome {
-    /// The message is not in flight: an earlier answer has settled it.
+    /// The message is not in flight: an earlier response already completed it.
     Stale,
-    /// Final, and passed to the caller.
+    /// The response is final and has been passed to the caller.
     Settled,
-    /// The message must be sent again after a pause, for this reason.
+    /// The message must be resent after a backoff because of this error.
     Retry(ServerError),
-    /// The server's clock is wrong or was measured wrongly: connect to another server, then send again.
+    /// The server's clock, or the estimate of it, is wrong: connect to another server, then resend.
     ResyncClock(ServerError),
 }
 
@@ -37,9 +39,10 @@ pub(crate) struct Conversation {
     producer_id: u64,
     next_position: u64,
     pending: VecDeque<PendingMessage>,
-    /// The ids of `unanswered`. Most ids are new, and a search through `unanswered` for each would take quadratic time.
+    /// The ids in `pending`. Most ids are new, and scanning `pending` for each one would take
+    /// quadratic time.
     ids: HashSet<String>,
-    /// Everything before this index has been sent on this connection.
+    /// Messages before this index have been sent on the current connection.
     next_index: usize,
     in_flight: usize,
     /// Set while the conversation is stalled.
@@ -60,9 +63,9 @@ pub(crate) struct PendingMessage {
     position: u64,
     in_flight: bool,
     watch: u64,
-    /// When the message was made, on the server's clock as known at the first send.
+    /// Creation time of the message, by the server's clock as estimated at the first send.
     sent_at_ms: Option<u64>,
-    /// An upper bound for `sent_at_ms`: the value that the server found ahead of its clock.
+    /// Upper limit for `sent_at_ms`: the value that the server rejected as ahead of its clock.
     sent_at_max: Option<u64>,
     replies: Vec<Reply>,
     permits: Vec<Permit>,
@@ -82,7 +85,7 @@ impl Conversation {
         }
     }
 
-    /// The unanswered message with this id.
+    /// Returns the pending message with this id, if any.
     pub(crate) fn find_duplicate(&mut self, id: &str) -> Option<&mut PendingMessage> {
         if !self.ids.contains(id) {
             return None;
@@ -110,22 +113,23 @@ impl Conversation {
         self.next_position += 1;
     }
 
-    /// Whether every message is answered.
+    /// Whether no messages are pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// Whether [`send`](Self::send) would find something.
+    /// Whether [`send`](Self::send) would return a message.
     pub(crate) fn has_next(&self) -> bool {
         self.stall.is_none() && self.next_index < self.pending.len()
     }
 
-    /// Whether this message waits for its answer on this connection.
+    /// Whether this message is awaiting a response on the current connection.
     pub(crate) fn is_in_flight(&self, id: &str) -> bool {
         self.find_in_flight(id).is_some()
     }
 
-    /// When the pause ends, if the conversation is stalled and has nothing in flight. `Some(None)` means at once.
+    /// Returns the time to resume, if the conversation is stalled with nothing in flight.
+    /// `Some(None)` means immediately.
     pub(crate) fn resume_at(&self) -> Option<Option<Instant>> {
         let stall = self.stall.as_ref().filter(|_| self.in_flight == 0)?;
         Some(stall.until)
@@ -138,7 +142,7 @@ impl Conversation {
             .position(|pending| pending.in_flight && pending.message.id == id)
     }
 
-    /// The next message.
+    /// Returns the next message to send and marks it as in flight.
     pub(crate) fn send(&mut self, to: &str, clock: ServerClock, watch: u64) -> Option<v1::Send> {
         if !self.has_next() {
             return None;
@@ -187,10 +191,13 @@ impl Conversation {
         pending.in_flight = false;
         let rejection = match (status, rejection) {
             (Status::Rejected, rejection) => rejection.unwrap_or_else(|| {
-                ServerError::new(Code::Internal, "the server rejected without a reason")
+                ServerError::new(
+                    Code::Internal,
+                    "the server rejected the message without a reason",
+                )
             }),
             (Status::Unspecified, _) => {
-                ServerError::new(Code::Internal, "the server answered without a status")
+                ServerError::new(Code::Internal, "the server's response has no status")
             }
             (status, _) => {
                 self.backoff.reset();
@@ -202,7 +209,8 @@ impl Conversation {
             return self.handle_retryable_rejection(rejection, expected, now);
         }
         if rejection.code == Code::Internal {
-            // It is unknown whether the server used this position, so the messages behind it get a new chain.
+            // The server may or may not have consumed this position, so later messages need a new
+            // producer id.
             self.stall.get_or_insert_default().needs_new_producer = true;
         }
         self.backoff.reset();
@@ -241,7 +249,8 @@ impl Conversation {
         expected: Option<u64>,
         now: Instant,
     ) -> ResponseOutcome {
-        // One pause for a burst of rejections: the messages behind the first get POSITION_GAP only because of it.
+        // Back off once per burst of rejections: later messages get POSITION_GAP only because the
+        // first was rejected.
         let is_new_stall = self.stall.is_none();
         if is_new_stall {
             let pending = self.pending.iter_mut();
@@ -256,7 +265,7 @@ impl Conversation {
             _ => {}
         }
         if is_new_stall || (!is_position_error && stall.until.is_none()) {
-            // A wrong position needs no pause, unless it occurs repeatedly.
+            // A position error needs no backoff unless it repeats.
             let delay = self.backoff.next_delay();
             let delay = delay.max(rejection.retry_after.unwrap_or_default());
             stall.until =
@@ -264,7 +273,8 @@ impl Conversation {
         }
         if rejection.code == Code::ClockAhead {
             for pending in &mut self.pending {
-                // The time may only decrease: with a later time an id would outlive the server's memory of it.
+                // The timestamp may only decrease: with a later one, an id would outlive the
+                // server's dedup entry for it.
                 pending.sent_at_max = pending.sent_at_ms.take().or(pending.sent_at_max);
             }
             ResponseOutcome::ResyncClock(rejection)
@@ -273,7 +283,7 @@ impl Conversation {
         }
     }
 
-    /// Starts again at the first unanswered message. Nothing is in flight.
+    /// Restarts from the first pending message. Nothing may be in flight.
     pub(crate) fn rewind(&mut self) {
         (self.next_index, self.in_flight) = (0, 0);
         for pending in &mut self.pending {
@@ -290,7 +300,8 @@ impl Conversation {
         }
     }
 
-    /// Rejects messages that are too large and were never sent, and returns their number. Nothing is in flight.
+    /// Rejects oversized messages that were never sent, and returns how many. Nothing may be in
+    /// flight.
     pub(crate) fn reject_unsent_above(&mut self, bytes_max: usize) -> usize {
         let before = self.pending.len();
         for pending in std::mem::take(&mut self.pending) {
@@ -307,13 +318,13 @@ impl Conversation {
         }
         let rejected = before - self.pending.len();
         if rejected > 0 {
-            // The positions of the rejected messages would be gaps.
+            // The rejected messages would leave gaps in the positions.
             self.renumber();
         }
         rejected
     }
 
-    /// Answers every unanswered message with this error.
+    /// Fails all pending messages with this error.
     pub(crate) fn fail(self, error: &Error) {
         for reply in self.pending.into_iter().flat_map(|pending| pending.replies) {
             let _ = reply.send(Err(error.clone()));
@@ -331,14 +342,14 @@ impl Conversation {
 }
 
 impl PendingMessage {
-    /// Adds a caller that waits for the same answer.
+    /// Adds another caller waiting for the same response.
     pub(crate) fn add_waiter(&mut self, reply: Reply, permit: Permit) {
         self.replies.push(reply);
         self.permits.push(permit);
     }
 }
 
-/// The answer to a message that is too large to be sent.
+/// Returns the response for a message that is too large to send.
 pub(crate) fn too_large_response(message: Outgoing) -> SendResult {
     let reason = "the body is larger than the server accepts";
     SendResult {
@@ -351,7 +362,7 @@ pub(crate) fn too_large_response(message: Outgoing) -> SendResult {
     }
 }
 
-/// Draws a random chain; never 0.
+/// Generates a random, nonzero producer id.
 pub(crate) fn generate_producer_id() -> u64 {
     rand::random_range(1..=u64::MAX)
 }

@@ -1,7 +1,8 @@
-//! Names that people give: to themselves, to groups and to files.
+//! Sanitization of user-supplied names of users, groups and files.
 
-/// The name without characters that nobody sees. They break the line, or change the direction of the text behind them, so that a program
-/// looks like a picture.
+/// Removes invisible characters from a name: control characters, line separators, byte order marks
+/// and bidirectional controls. They can break the line or reverse the text that follows, so that an
+/// executable looks like an image.
 #[must_use]
 pub fn sanitize_display_name(name: &str) -> String {
     name.chars()

@@ -1,4 +1,5 @@
-//! The background task: it owns the connection, reconnects, and moves the state between caller and server.
+//! The background task. It owns the connection, reconnects, and drives the state machine between
+//! the caller and the server.
 
 use std::future::Future;
 use std::pin::pin;
@@ -23,10 +24,11 @@ use crate::state::{Effect, State};
 use crate::tls::TlsVerifier;
 use crate::{conversation, read_marks, receipts};
 
-/// Time for the last frames to be sent when the client closes.
+/// Timeout for flushing the last frames when the client closes.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Commands from the caller. Each command that has to wait in the task holds a permit of its kind.
+/// Commands from the caller. A command that has to wait in the task holds a permit from the
+/// corresponding limit.
 #[derive(Debug)]
 pub(crate) enum Command {
     Send(Outgoing, conversation::Reply, Permit),
@@ -48,10 +50,10 @@ pub(crate) enum SessionState {
     Terminated(Error),
 }
 
-/// The task's ends of the channels to the caller.
+/// The task's ends of the channels shared with the caller.
 #[derive(Debug)]
 pub(crate) struct CallerChannels {
-    // A channel has room for 32 items from the beginning. Boxed, they cost an idle client little.
+    // A channel preallocates 32 slots. Boxing the items keeps an idle client small.
     pub(crate) commands: mpsc::Receiver<Box<Command>>,
     pub(crate) requested_acks: watch::Receiver<AckTarget>,
     pub(crate) requested_acks_sender: watch::Sender<AckTarget>,
@@ -64,11 +66,12 @@ pub(crate) struct CallerChannels {
     pub(crate) dropped: CancellationToken,
 }
 
-/// How the client gets its sessions.
+/// The way in which the client establishes sessions.
 pub(crate) enum ConnectMode {
-    /// From any of these servers, again and again. The authorities are `None` without TLS.
+    /// Connects to any of these servers, and reconnects as needed. The verifier is `None` without
+    /// TLS.
     Network(ServerList, Option<TlsVerifier>),
-    /// There is one session, over these streams.
+    /// Runs a single session over these streams.
     SingleSession(Connection),
 }
 
@@ -77,7 +80,7 @@ pub(crate) struct Driver {
     caller: CallerChannels,
     state: State,
     backoff: Backoff,
-    /// Attach without a cursor, because the server rejected the client's cursor.
+    /// Whether to attach without a cursor, because the server rejected the client's cursor.
     cursor_rejected: bool,
     closing: Option<Closing>,
 }
@@ -87,7 +90,7 @@ struct Closing {
     replies: Vec<oneshot::Sender<()>>,
 }
 
-/// How a session ended.
+/// Outcome of a session.
 enum SessionEnd {
     Failed(Failure),
     Closed,
@@ -127,10 +130,10 @@ impl Driver {
         for reply in self.closing.into_iter().flat_map(|closing| closing.replies) {
             let _ = reply.send(());
         }
-        // Commands that arrive too late are dropped with the channel; their callers then read `standing`.
+        // Late commands are dropped with the channel; their callers then read `session_state`.
     }
 
-    /// Returns the reason when the only session has ended.
+    /// Runs a single session, and returns the reason why it ended.
     async fn connect_once(&mut self, connection: Connection) -> Error {
         const SERVER: &str = "this node";
         let (hello, connect_timeout) = (self.hello(), self.options.connect_timeout);
@@ -155,7 +158,7 @@ impl Driver {
         }
     }
 
-    /// Returns the reason when the client has ended.
+    /// Connects and reconnects until the client terminates, and returns the reason.
     async fn keep_connected(
         &mut self,
         mut servers: ServerList,
@@ -166,7 +169,7 @@ impl Driver {
             let (first, second) = (servers.next(), servers.peek());
             let (hello, connect_timeout) = (self.hello(), self.options.connect_timeout);
             let authorities = authorities.clone();
-            // Boxed, because it is far larger than all that a client needs afterwards.
+            // Boxed, because this future is far larger than the state of a connected client.
             let connect = Box::pin(Connection::open_hedged(
                 first,
                 second.clone(),
@@ -178,7 +181,7 @@ impl Driver {
                 return Error::Closed;
             };
             if server == second {
-                // The second server has had its turn.
+                // The second server has been tried, so skip it.
                 servers.next();
             }
             let end = match opened {
@@ -208,7 +211,7 @@ impl Driver {
         }
     }
 
-    /// The pause before the next attempt.
+    /// Reports a failure, and returns the delay before the next attempt.
     fn handle_failure(
         &mut self,
         failure: Failure,
@@ -216,7 +219,7 @@ impl Driver {
         servers: &mut ServerList,
     ) -> Duration {
         let (reason, delay) = match failure {
-            // After the session or an attempt failed, each other server is tried once without back-off.
+            // After a failed session or attempt, each other server is tried once without backoff.
             Failure::Lost(reason) if failures < servers.len() => {
                 (reason, self.options.backoff_min.mul_f64(rand::random()))
             }
@@ -237,7 +240,7 @@ impl Driver {
             }
             Failure::Fatal(error) => (error.to_string(), Duration::ZERO),
         };
-        tracing::debug!(reason, ?delay, "no session");
+        tracing::debug!(reason, ?delay, "disconnected");
         self.caller
             .session_state
             .send_replace(SessionState::Connecting);
@@ -298,9 +301,12 @@ impl Driver {
     async fn serve(&mut self, server: &str, mut connection: Connection) -> SessionEnd {
         let sleep = SuspendTimer::start();
         loop {
-            // Time-outs do not count this time. By now the server has closed the connection, or the network has changed.
+            // Timeouts do not advance during system sleep. By now the server has closed the
+            // connection, or the network has changed.
             if sleep.suspended_for() >= self.options.idle_timeout {
-                return SessionEnd::Failed(Failure::Lost("this machine has slept".to_owned()));
+                return SessionEnd::Failed(Failure::Lost(
+                    "the system resumed from sleep".to_owned(),
+                ));
             }
             let now = Instant::now();
             if self.closing.is_some() && self.state.is_flushed() {
@@ -318,9 +324,9 @@ impl Driver {
                             return SessionEnd::Failed(failure);
                         }
                     }
-                    // A frame of a later protocol version.
+                    // A frame from a newer protocol version.
                     Ok(Some(v1::ServerFrame { frame: None })) => {}
-                    Ok(None) => return SessionEnd::Failed(Failure::Lost(format!("{server} ended the session"))),
+                    Ok(None) => return SessionEnd::Failed(Failure::Lost(format!("{server} closed the session"))),
                     Err(status) => return SessionEnd::Failed(failure_from_status(server, &status)),
                 },
                 permit = connection.outbound.reserve(), if can_send => match permit {
@@ -353,7 +359,8 @@ impl Driver {
                     .send_if_modified(|state| state.take().is_some());
             }
             Effect::Rejected(rejection) => {
-                // The caller cannot act on POSITION_GAP; the rejection that caused the gap is reported instead.
+                // The caller cannot act on POSITION_GAP; the rejection that caused the gap is
+                // reported instead.
                 if rejection.code != v1::Code::PositionGap {
                     self.caller
                         .connection_state
@@ -377,7 +384,7 @@ impl Driver {
                     let _ = self.caller.receipts.send(receipt);
                 }
             }
-            // If the caller does not read them, they are lost.
+            // Dropped if the caller does not keep up.
             Effect::Ephemeral(ephemeral) => {
                 drop(self.caller.ephemeral_events.try_send(Box::new(ephemeral)))
             }
@@ -393,7 +400,8 @@ impl Driver {
         None
     }
 
-    /// Runs `future` and serves the caller meanwhile; `None` when the client has closed.
+    /// Drives `future` to completion while serving the caller. Returns `None` if the client closes
+    /// first.
     async fn run_until<F: Future>(&mut self, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         loop {
@@ -410,17 +418,18 @@ impl Driver {
         }
     }
 
-    /// Handles one event between the caller and the state; true when `close_timeout` is over. Cancel-safe.
+    /// Handles one event between the caller and the state. Returns true once `close_timeout` has
+    /// elapsed. Cancel-safe.
     async fn process_caller_event(&mut self) -> bool {
         let deadline = self.closing.as_ref().map(|closing| closing.deadline);
         let has_entries = !self.state.inbox.is_empty();
         let caller = &mut self.caller;
         tokio::select! {
-            // The channel closes when the client is dropped, which also ends the task.
+            // The channel closes when the client is dropped, which also stops the task.
             Some(command) = caller.commands.recv() => self.handle_command(*command),
             Ok(()) = caller.requested_acks.changed() => {}
             Ok(()) = async { caller.entries.reserve().await.map(drop) }, if has_entries => {
-                // There is room, and this task is the only sender.
+                // The channel has capacity, and this task is its only sender.
                 if let Some(incoming) = self.state.inbox.pop() {
                     let sent = self.caller.entries.try_send(Box::new(incoming));
                     debug_assert!(sent.is_ok());
@@ -465,7 +474,7 @@ impl Driver {
     }
 }
 
-/// Ends the client's stream and lets the last frames leave.
+/// Closes the outbound stream and waits for the last frames to be flushed.
 async fn close_gracefully(mut connection: Connection) {
     drop(connection.outbound);
     let drain = async { while let Ok(Some(_)) = connection.inbound.try_next().await {} };

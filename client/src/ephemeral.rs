@@ -1,17 +1,17 @@
-//! What the caller tells others without a guarantee: that he is there, and that he writes.
+//! Best-effort presence and typing notifications.
 
 use std::collections::VecDeque;
 
 use roost_api::v1::{EphemeralEvent, Presence, ephemeral_event};
 
-/// Signals that wait to be sent. Beyond it, the oldest is dropped.
+/// Maximum number of ephemeral events queued for sending. At the limit, the oldest is dropped.
 const QUEUED_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct EphemeralQueue {
     queued: VecDeque<EphemeralEvent>,
     presence: Presence,
-    /// What the server knows in this session.
+    /// The presence last sent in this session.
     sent_presence: Presence,
 }
 
@@ -30,7 +30,8 @@ impl EphemeralQueue {
         }
     }
 
-    /// The next session is told of the presence again. Other signals are too old by then.
+    /// Schedules the presence to be resent in the next session, and drops other events, which will
+    /// be stale by then.
     pub(crate) fn on_disconnected(&mut self) {
         self.queued.clear();
         self.sent_presence = Presence::default();

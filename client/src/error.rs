@@ -1,4 +1,4 @@
-//! Errors: why a session ended, and why a server rejected a request.
+//! Error types for terminated sessions and rejected requests.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,16 +8,17 @@ use roost_api::v1::{self, Code};
 use crate::servers::ServerListError;
 use crate::tls::CaLoadError;
 
-/// A server's rejection of a request.
+/// An error that the server returned for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerError {
-    /// Stable; `docs/PROTOCOL.md` explains each code.
+    /// Stable error code. `docs/PROTOCOL.md` describes each code.
     pub code: Code,
-    /// Text for people.
+    /// Human-readable description.
     pub message: String,
     /// Whether the same request may succeed later.
     pub retryable: bool,
-    /// How long the server asks to wait before a retry.
+    /// Delay that the server recommends before a retry, with millisecond precision. `None` if it
+    /// gave no hint.
     pub retry_after: Option<Duration>,
 }
 
@@ -34,7 +35,7 @@ impl fmt::Display for ServerError {
 impl std::error::Error for ServerError {}
 
 impl ServerError {
-    /// A rejection that this library makes itself.
+    /// Creates an error on the client side. `retryable` is derived from `code`.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -58,38 +59,39 @@ impl From<v1::Error> for ServerError {
     }
 }
 
-/// Codes 32 to 63 are retryable.
+/// Returns whether `code` is in the retryable range, 32 to 63.
 fn is_retryable(code: Code) -> bool {
     (32..64).contains(&(code as i32))
 }
 
-/// Why a client has ended, or an operation failed.
+/// The reason why an operation failed or a client terminated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Unknown user, unknown device or wrong key; or the device has been removed.
-    #[error(
-        "the server does not accept these credentials ({0}): sign up again, or link this device again"
-    )]
+    /// Authentication failed (`UNAUTHENTICATED`): the user or device is unknown, the key is wrong,
+    /// or the device was removed.
+    #[error("the server rejected these credentials ({0}): sign up again or relink this device")]
     Unauthenticated(ServerError),
-    /// A newer session of the same device now receives the queue.
+    /// A newer session of the same device has taken over the queue (`DISPLACED`).
     #[error(
-        "another session of this device has taken over the queue: end one of them, or add a device of its own"
+        "another session of this device has taken over the queue: close one of them, or give each its own device"
     )]
     Displaced,
-    /// The server ended the session for a reason that a retry cannot remove.
-    #[error("the server ended the session: {0}")]
+    /// The server closed the session with a non-retryable error, such as `REGISTERED_ELSEWHERE` or
+    /// `SUSPENDED`.
+    #[error("the server closed the session: {0}")]
     SessionTerminated(ServerError),
-    /// The server rejected the operation.
+    /// The server rejected the operation. [`ServerError::code`] gives the cause.
     #[error("{0}")]
     Rejected(#[from] ServerError),
-    /// No server answers; the client keeps trying.
-    #[error("no server can be reached: {0}")]
+    /// No server responded: a file transfer ran out of retries, or the only session of
+    /// [`Client::connect_once`](crate::Client::connect_once) was lost.
+    #[error("no server is reachable: {0}")]
     Unreachable(String),
-    /// An option or argument is invalid.
+    /// An option or argument is invalid, or a local file cannot be read or written.
     #[error("{0}")]
     Invalid(String),
-    /// The client has been closed, or dropped.
+    /// The client was closed or dropped.
     #[error("the client is closed")]
     Closed,
 }
@@ -107,7 +109,7 @@ impl From<CaLoadError> for Error {
 }
 
 impl Error {
-    /// Whether the same operation may succeed later, with the same client.
+    /// Returns whether the same operation may succeed later with the same client.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -126,25 +128,26 @@ impl Error {
 pub(crate) fn describe_grpc_status(server: &str, status: &tonic::Status) -> String {
     match status.code() {
         tonic::Code::Unimplemented => {
-            format!("{server} does not serve this call: is this another port of the node?")
+            format!("{server} does not serve this call: check that this is the right port")
         }
         code => format!("{server}: {code:?}: {}", status.message()),
     }
 }
 
-/// A current problem, while the client keeps trying.
+/// A transient problem that the client is recovering from by retrying.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConnectionState {
-    /// There is no session. The text says why the last attempt failed or the last session ended.
+    /// The client has no session. Contains the reason why the last attempt failed or the last
+    /// session ended.
     Disconnected(String),
-    /// There is a session. This is the last retryable rejection since the last success.
+    /// The client has a session. Contains the latest retryable rejection since the last success.
     Rejected(ServerError),
 }
 
 impl fmt::Display for ConnectionState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Disconnected(reason) => write!(f, "no session: {reason}"),
+            Self::Disconnected(reason) => write!(f, "disconnected: {reason}"),
             Self::Rejected(rejection) => write!(f, "{rejection}"),
         }
     }

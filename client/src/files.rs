@@ -1,5 +1,5 @@
-//! Pictures and other files: over HTTP at the same servers as everything else. An upload or download that breaks off continues where
-//! it was, also at another server.
+//! File uploads and downloads, over HTTP to the same servers as all other calls. An interrupted
+//! transfer resumes where it stopped, on any server.
 
 use std::io::SeekFrom;
 use std::path::{Path, PathBuf};
@@ -27,34 +27,43 @@ use crate::rpc::RpcError;
 use crate::servers::ServerList;
 use crate::thumbnail;
 
-/// Bytes of an upload in one request.
+/// Maximum number of bytes uploaded per request.
 const CHUNK_BYTES: usize = 512 << 10;
-/// Time limit for the answer to a request, with its piece of the upload.
+/// Timeout for a request, including the upload of its chunk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A download that brings nothing for this long continues at another server.
+/// A download that receives nothing for this long resumes on another server.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
-/// Attempts in a row without any progress.
+/// Maximum number of consecutive retries without progress.
 const FAILURES_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(700);
-/// Digits of an id.
+/// Number of hexadecimal digits in a file id.
 const ID_DIGITS: usize = 32;
-/// Letters of a name.
+/// Maximum length of a file name, in characters.
 const NAME_CHARS_MAX: usize = 60;
 
-/// Why an attempt failed.
+/// Error from one transfer attempt.
 enum AttemptError {
-    /// Another server may do it.
+    /// The attempt may succeed on another server.
     Retryable(String),
     Fatal(Error),
 }
 
 impl AccountClient {
-    /// Uploads a file that the user or group `to` may read. Returns what a message of [`Kind::File`](crate::Kind::File) says about it;
-    /// send it as the encoded body. The file is then on the disks of a majority of its nodes. `progress` is told how many bytes are
-    /// stored, of how many.
+    /// Uploads a file that the user or group `to` may read, and returns its descriptor. Send the
+    /// encoded descriptor as the body of a [`Kind::File`](crate::Kind::File) message.
+    ///
+    /// On success, the file is fsynced on a majority of its nodes. `progress` is called with the
+    /// number of bytes stored and the total size in bytes.
     ///
     /// # Errors
-    /// When the file cannot be read, it is too large, or no server answers.
+    /// - [`Error::Rejected`] with `OVERSIZE_PROBABILITY` if the file exceeds the server's size
+    ///   limit, `QUEUE_FULL` if the user's files have reached `media.user_bytes_max`, `INVALID` if
+    ///   the file is empty or changed during the upload, `NOT_FOUND` if the upload expired or was
+    ///   deleted, or `FORBIDDEN` if the account is suspended.
+    /// - [`Error::Unauthenticated`] if the server rejects the credentials.
+    /// - [`Error::Unreachable`] if 10 consecutive retries make no progress.
+    /// - [`Error::Invalid`] if the file cannot be read or the trusted certificates cannot be
+    ///   loaded.
     pub async fn upload(
         &self,
         path: &Path,
@@ -112,7 +121,7 @@ impl AccountClient {
                     let location = created.headers().get(header::LOCATION);
                     let location = location.and_then(|url_path| url_path.to_str().ok());
                     url_path = location
-                        .ok_or_else(|| retryable("no place for the file"))?
+                        .ok_or_else(|| retryable("the response has no Location header"))?
                         .to_owned();
                 }
                 let head = |request: Builder| request.method(Method::HEAD).uri(&url_path);
@@ -143,12 +152,20 @@ impl AccountClient {
         Ok(file)
     }
 
-    /// Downloads the file of a message from `from` into this directory, which must exist, and [releases](Self::release) it. Returns the
-    /// new file's path; its name is that of the message, made safe. `progress` is told how many bytes are here, of how many.
+    /// Downloads the file of a message sent by `from` into `directory`, which must exist, and then
+    /// [releases](Self::release) it. Returns the path of the new file, which has a sanitized form
+    /// of the name in the message.
+    ///
+    /// `progress` is called with the number of bytes received and the total size in bytes.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if there is no such file any more, or it is not the one that the message is about. When the directory cannot be
-    /// written, or no server answers.
+    /// - [`Error::Rejected`] with `NOT_FOUND` if the file no longer exists or this user may not
+    ///   read it, `INVALID` if the file id is malformed or the content does not match the message,
+    ///   or `FORBIDDEN` if the account is suspended.
+    /// - [`Error::Unauthenticated`] if the server rejects the credentials.
+    /// - [`Error::Unreachable`] if 10 consecutive retries make no progress.
+    /// - [`Error::Invalid`] if `directory` is not writable or the trusted certificates cannot be
+    ///   loaded.
     pub async fn download(
         &self,
         from: &str,
@@ -159,7 +176,8 @@ impl AccountClient {
         validate_id(file)?;
         let partial_path = directory.join(format!(".{}.part", safe_file_name(&file.id)));
         if let Err(error) = self.download_to(&partial_path, from, file, progress).await {
-            // If there is none, the directory cannot be written, and the error says so.
+            // If there is no partial file, the directory is not writable, which `error` already
+            // reports.
             let _ = tokio::fs::remove_file(&partial_path).await;
             return Err(error);
         }
@@ -167,22 +185,28 @@ impl AccountClient {
         let renamed = tokio::fs::rename(&partial_path, &path).await;
         renamed.map_err(|error| write_error(&path, &error))?;
         if cfg!(unix) {
-            // The servers may have no copy after this. Elsewhere directories cannot be synced.
+            // The servers may delete their copies after the release. Directories can be synced only
+            // on Unix.
             let synced = async { tokio::fs::File::open(directory).await?.sync_all().await };
             synced.await.map_err(|error| write_error(&path, &error))?;
         }
         if let Err(error) = self.release(from, file).await {
-            // It expires.
-            tracing::debug!(%error, "the servers keep a file that is here");
+            // The file expires eventually.
+            tracing::debug!(%error, "failed to release the downloaded file");
         }
         Ok(path)
     }
 
-    /// Tells the servers that this device does not need the file of a message from `from` any more, or does not want it. When no device
-    /// needs it, it is deleted.
+    /// Notifies the servers that this device no longer needs, or does not want, the file of a
+    /// message sent by `from`. The file is deleted once no device needs it. Succeeds if it is
+    /// already deleted.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the message names no file. When no server answers.
+    /// - [`Error::Rejected`] with `INVALID` if the file id is malformed, or `FORBIDDEN` if the
+    ///   account is suspended.
+    /// - [`Error::Unauthenticated`] if the server rejects the credentials.
+    /// - [`Error::Unreachable`] if the request still fails after 10 retries.
+    /// - [`Error::Invalid`] if the trusted certificates cannot be loaded.
     pub async fn release(&self, from: &str, file: &File) -> Result<(), Error> {
         validate_id(file)?;
         let url_path = format!("/media/{from}/{}/release", file.id);
@@ -196,7 +220,7 @@ impl AccountClient {
                     .map(drop)
             };
             match attempt.await {
-                // It is deleted already.
+                // `NotFound` means that the file is already deleted.
                 Ok(())
                 | Err(AttemptError::Fatal(Error::Rejected(ServerError {
                     code: Code::NotFound,
@@ -238,8 +262,8 @@ impl AccountClient {
                     .into_body();
                 while received < file.size {
                     let frame = timeout(READ_TIMEOUT, body.frame()).await;
-                    let frame = frame.map_err(|_| retryable("the server has stopped to send"))?;
-                    let frame = frame.ok_or_else(|| retryable("the server has ended too early"))?;
+                    let frame = frame.map_err(|_| retryable("the download stalled"))?;
+                    let frame = frame.ok_or_else(|| retryable("the response ended prematurely"))?;
                     let frame =
                         frame.map_err(|error| AttemptError::Retryable(error.to_string()))?;
                     let Ok(bytes) = frame.into_data() else {
@@ -259,11 +283,11 @@ impl AccountClient {
             let result = attempt.await;
             retries.handle_result(result).await?;
         }
-        // Only a flush tells whether the last bytes were written.
+        // Errors from the last write surface only on flush.
         target.flush().await.map_err(write_failed)?;
         target.sync_all().await.map_err(write_failed)?;
         if digest.finish().as_ref() != file.digest {
-            let reason = "the file is not the one that the message is about";
+            let reason = "the downloaded file does not match the digest in the message";
             return Err(ServerError::new(Code::Invalid, reason).into());
         }
         Ok(())
@@ -277,7 +301,7 @@ impl AccountClient {
         })
     }
 
-    /// Sends a request. Answers other than success are failures.
+    /// Sends an HTTP request. Any status other than 2xx is an error.
     async fn send_request(
         &self,
         channel: &mut Channel,
@@ -303,7 +327,7 @@ impl AccountClient {
                 .map_err(|error| unreachable(&error))
         };
         let response = timeout(RESPONSE_TIMEOUT, exchange).await;
-        let response = response.map_err(|_| retryable("the server does not answer"))??;
+        let response = response.map_err(|_| retryable("the request timed out"))??;
         let status = response.status();
         let code = match status {
             status if status.is_success() => return Ok(response),
@@ -329,12 +353,12 @@ impl AccountClient {
             Some(code) => {
                 AttemptError::Fatal(RpcError::Rejected(ServerError::new(code, reason)).into())
             }
-            None => AttemptError::Retryable(format!("the server answers {status}: {reason}")),
+            None => AttemptError::Retryable(format!("the server returned {status}: {reason}")),
         })
     }
 }
 
-/// Counts the attempts without progress.
+/// Counts consecutive failed attempts without progress.
 #[derive(Default)]
 struct RetryState {
     failures: u32,
@@ -345,7 +369,8 @@ impl RetryState {
         self.failures = 0;
     }
 
-    /// Pauses after a failure that may pass.
+    /// Sleeps after a retryable failure. Returns an error if the failure is fatal or the retries
+    /// are exhausted.
     async fn handle_result(&mut self, result: Result<(), AttemptError>) -> Result<(), Error> {
         match result {
             Ok(()) => Ok(()),
@@ -354,7 +379,7 @@ impl RetryState {
                 Err(Error::Unreachable(reason))
             }
             Err(AttemptError::Retryable(reason)) => {
-                tracing::debug!(reason, "a file is continued");
+                tracing::debug!(reason, "retrying file transfer");
                 self.failures += 1;
                 tokio::time::sleep(RETRY_DELAY).await;
                 Ok(())
@@ -363,10 +388,10 @@ impl RetryState {
     }
 }
 
-/// The sender of a message chooses the id, and it becomes a part of URLs.
+/// Validates the file id, which the sender of the message controls and which becomes part of URLs.
 fn validate_id(file: &File) -> Result<(), Error> {
     let is_id = file.id.len() == ID_DIGITS && file.id.bytes().all(|it| it.is_ascii_hexdigit());
-    let rejected = || ServerError::new(Code::Invalid, "the message names no file").into();
+    let rejected = || ServerError::new(Code::Invalid, "the message has no valid file id").into();
     is_id.then_some(()).ok_or_else(rejected)
 }
 
@@ -381,10 +406,10 @@ fn retryable(reason: &str) -> AttemptError {
 fn parse_offset(response: &Response<Body>) -> Result<u64, AttemptError> {
     let offset = response.headers().get("upload-offset");
     let offset = offset.and_then(|offset| offset.to_str().ok()?.parse().ok());
-    offset.ok_or_else(|| retryable("the server does not say how much it has"))
+    offset.ok_or_else(|| retryable("the response has no valid Upload-Offset header"))
 }
 
-/// The next bytes of an upload.
+/// Reads the next chunk of an upload.
 async fn read_chunk(source: &mut tokio::fs::File, from: u64, size: u64) -> std::io::Result<Bytes> {
     let remaining = usize::try_from(size - from).unwrap_or(CHUNK_BYTES);
     let mut chunk = vec![0; remaining.min(CHUNK_BYTES)];
@@ -393,7 +418,7 @@ async fn read_chunk(source: &mut tokio::fs::File, from: u64, size: u64) -> std::
     Ok(chunk.into())
 }
 
-/// The size and SHA-256 of a file.
+/// Returns the size in bytes and the SHA-256 of a file.
 async fn hash_file(path: &Path) -> std::io::Result<(u64, Vec<u8>)> {
     let mut file = tokio::fs::File::open(path).await?;
     let (mut size, mut digest) = (0, Context::new(&SHA256));
@@ -408,13 +433,13 @@ async fn hash_file(path: &Path) -> std::io::Result<(u64, Vec<u8>)> {
     }
 }
 
-/// The end of a long name, because it says what the file is.
+/// Truncates a long name from the front, to preserve its extension.
 fn truncate_name(name: &str) -> String {
     let excess = name.chars().count().saturating_sub(NAME_CHARS_MAX);
     name.chars().skip(excess).collect()
 }
 
-/// A name that stays within its directory and shows nothing false.
+/// Returns a file name that cannot escape its directory or disguise its type.
 fn safe_file_name(name: &str) -> String {
     let last = name.rsplit(['/', '\\']).next().unwrap_or_default();
     let cleaned = truncate_name(&sanitize_display_name(last));
@@ -424,7 +449,7 @@ fn safe_file_name(name: &str) -> String {
     }
 }
 
-/// The first free path for this name, with a number if it is taken.
+/// Returns the first unused path for this name, appending a number if necessary.
 async fn unique_path(directory: &Path, name: &str) -> PathBuf {
     let (stem, extension) = match name.rsplit_once('.') {
         Some((stem, extension)) => (stem, format!(".{extension}")),

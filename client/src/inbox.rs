@@ -1,4 +1,5 @@
-//! The user's own queue as it arrives: every entry once and in order, even if the server sends it again.
+//! Incoming entries of the user's queue. Each is delivered once and in order, even if the server
+//! resends it.
 
 use std::collections::VecDeque;
 
@@ -6,13 +7,14 @@ use roost_api::v1;
 
 use crate::message::{Cursor, Delivery, Incoming, LOST_RANGE_MIN};
 
-/// Entries that the server may send beyond the granted window before the client treats it as broken.
+/// Number of entries that the server may send beyond the window before the client considers it
+/// faulty.
 const SLACK_ENTRIES: usize = 64;
 
-/// Maximum number of jumps of its seqs, at recoveries and restores, that a client remembers.
+/// Maximum number of seq jumps, caused by recoveries and restores, that a client tracks.
 const JUMPS_MAX: usize = 16;
 
-/// A return to an earlier cursor, because a restore has discarded the entries after it.
+/// A rollback to an earlier cursor, because a restore discarded the entries after it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rewind {
     pub(crate) to: Cursor,
@@ -33,7 +35,7 @@ impl Rewind {
         cursor > self.to && self.discarded.iter().any(is_in_run)
     }
 
-    /// Returns the part of an acknowledgement that is still valid.
+    /// Maps a cursor in a discarded run to the rewind target. Other cursors are unchanged.
     pub(crate) fn map(&self, cursor: Cursor) -> Cursor {
         if self.has_discarded(cursor) {
             self.to
@@ -45,7 +47,7 @@ impl Rewind {
 
 #[derive(Debug)]
 pub(crate) struct Inbox {
-    /// Everything up to this cursor was received.
+    /// Highest cursor received.
     received: Option<Cursor>,
     /// The last seq before each jump, newest first.
     before_jumps: VecDeque<u64>,
@@ -55,7 +57,7 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// `from` is what the caller already has. `window` limits what waits here.
+    /// `from` is the caller's stored cursor. `window`, in entries, determines the buffer limit.
     pub(crate) fn new(from: Option<Cursor>, before_jumps: &[u64], window: usize) -> Self {
         Self {
             received: from,
@@ -65,12 +67,12 @@ impl Inbox {
         }
     }
 
-    /// Starts at the device's cursor as the server knows it, if nothing was received before.
+    /// Starts at the server's cursor for this device, unless the inbox already has a cursor.
     pub(crate) fn init_cursor(&mut self, cursor: Option<Cursor>) {
         self.received = self.received.or(cursor);
     }
 
-    /// The server rejected the client's cursor: continue from the server's own.
+    /// Clears the cursor after the server rejected it, so that the server's cursor applies.
     pub(crate) fn reset(&mut self) {
         self.received = None;
     }
@@ -81,7 +83,7 @@ impl Inbox {
         newest.chain(self.before_jumps.iter().copied()).collect()
     }
 
-    /// Continues from `to`. `stored` is the last cursor that the caller has acknowledged.
+    /// Resumes from `to`. `stored` is the last cursor that the caller acknowledged.
     pub(crate) fn rewind(&mut self, to: Cursor, stored: Option<Cursor>) -> Rewind {
         let discarded = self.received_seqs();
         // A later restore may bring the discarded entries back.
@@ -90,10 +92,10 @@ impl Inbox {
         Rewind { to, discarded }
     }
 
-    /// Takes in the entries of a frame.
+    /// Buffers the entries of a frame.
     ///
     /// # Errors
-    /// When the server sends more than the window allows.
+    /// Fails if the server sent more entries than the window allows.
     pub(crate) fn handle_entries(&mut self, frame: v1::Entries) -> Result<(), &'static str> {
         let incarnation = frame.incarnation;
         let own = frame.own;
@@ -158,7 +160,7 @@ impl Inbox {
             .is_none_or(|received| Cursor { incarnation, seq } > received)
     }
 
-    /// The next expected number; unknown in a new incarnation.
+    /// Returns the next expected seq, or `None` in a new incarnation.
     fn next_seq(&self, incarnation: u64) -> Option<u64> {
         self.received
             .filter(|received| received.incarnation == incarnation)
@@ -220,7 +222,8 @@ mod tests {
         }
     }
 
-    /// E.g. `"3 c4 s5-6 o7-7 m8-8"`: entry 3, 4 a copy, 5 to 6 skipped, 7 sent by this device, 8 missing.
+    /// Drains the inbox into a string such as `"3 c4 s5-6 o7-7 m8-8"`: entry 3, copy 4, 5 to 6
+    /// skipped, 7 sent by this device, 8 missing.
     fn drain(inbox: &mut Inbox) -> String {
         let mut labels = Vec::new();
         while let Some(incoming) = inbox.pop() {
@@ -269,7 +272,8 @@ mod tests {
         assert_eq!(drain(&mut inbox), "s3-4 5 s6-7 8 s9-9");
     }
 
-    /// Copies and notices must not look like messages to the user, and own messages not like lost ones.
+    /// Copies and notices must not be mistaken for incoming messages, nor the device's own messages
+    /// for lost ones.
     #[test]
     fn distinguishes_copies_notices_and_own_messages() {
         let mut inbox = inbox(cursor_at(1, 2));

@@ -1,21 +1,24 @@
-//! The Rust client library of Roost.
+//! The Rust client library for Roost.
 //!
-//! [`Client::connect`] starts one background task. The task keeps one session with the cluster and reconnects as long
-//! as the client lives: to any server of the list, sending everything unanswered again in order, with the same ids. The
-//! handle from [`Client::send`] answers when the message is accepted (fsynced on a majority of the recipient's shard)
-//! or rejected permanently; the client itself retries retryable rejections. [`Client::entries`] yields every entry of the
-//! queue once. [`Client::ack`] tells the server which entries the caller has stored. [`Accounts`] signs up users and
-//! devices, and [`AccountClient`] changes the account of a device.
+//! [`Client::connect`] spawns one background task, which maintains a session with the cluster for
+//! the lifetime of the client. It reconnects to any server in the list and resends all pending
+//! messages in order, with the same ids. The handle returned by [`Client::send`] resolves when the
+//! message is accepted (fsynced on a majority of the recipient's shard) or permanently rejected;
+//! retryable rejections are retried automatically. [`Client::entries`] yields each queue entry
+//! once. [`Client::ack`] reports to the server which entries the caller has stored. [`Accounts`]
+//! registers users and devices, and [`AccountClient`] manages a device's account.
 //!
-//! While the process lives, the client guarantees order per conversation, one answer per message, and every entry once.
-//! It never drops anything silently, never retries under another id, and keeps nothing on disk but [`Credentials`].
+//! For the lifetime of the process, the client guarantees per-conversation ordering, one response
+//! per message, and that each entry is yielded once. It never drops anything silently, never
+//! retries with a different id, and stores nothing on disk except [`Credentials`].
 //!
-//! Memory is bounded. [`Options`] limits what callers may have unanswered, in total and per conversation; the server's
-//! greeting limits what is in flight. A stalled conversation uses only its own share, and all stalled conversations
-//! together have a separate limit.
+//! Memory is bounded. [`Options`] limits the number of pending messages, in total and per
+//! conversation; the server's welcome limits the number in flight. A stalled conversation uses only
+//! its own share, and stalled conversations have a separate combined limit.
 //!
-//! Internally, the state of a session does no I/O and changes only with frames and points in time (`state`, made of
-//! `pipeline`, `inbox`, `acks`, `reads`, `ticks` and `signals`). `driver` owns the task, the connection and the clock.
+//! Internally, the session state is sans-I/O and driven only by frames and time (`state`, composed
+//! of `pipeline`, `inbox`, `acks`, `read_marks`, `receipts` and `ephemeral`). `driver` owns the
+//! task, the connection and the clock.
 
 mod accounts;
 mod acks;
@@ -67,7 +70,8 @@ pub use roost_api::v1::{
 pub use streams::{Entries, EphemeralEvents, Events, Lagged, Receipts};
 pub use tls::Trust;
 
-/// The wire protocol itself, for programs that do without this library's guarantees, such as load generators.
+/// The raw wire protocol, for applications that do not need this library's guarantees, such as load
+/// generators.
 pub mod wire {
     pub use roost_api::{accounts, v1};
 

@@ -1,12 +1,12 @@
-//! Limits on what callers may have unanswered: a total, and a share of it for each conversation. Stalled conversations
-//! have a limit of their own, so that they leave room for the other conversations.
+//! Limits on pending requests, in total and per conversation. Stalled conversations have a separate
+//! limit, so that they do not starve the others.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
-/// Finished conversations are removed only when at least this many conversations are known.
+/// Minimum number of tracked conversations before idle ones are swept.
 const SWEEP_MIN: usize = 64;
 
 #[derive(Debug)]
@@ -19,12 +19,12 @@ pub(crate) struct PendingLimiter {
 
 #[derive(Debug)]
 struct Conversations {
-    /// Each semaphore lives while the conversation holds a permit or waits for one.
+    /// A semaphore lives as long as its conversation holds or waits for a permit.
     shares: HashMap<Box<str>, Weak<Semaphore>>,
     sweep_at: usize,
 }
 
-/// Room for one item. Dropping the permit gives the room back.
+/// Capacity for one request, released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     slot: OwnedSemaphorePermit,
@@ -33,7 +33,8 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
-    /// Called when the conversation stalls. Moves the permit to the limit for stalled conversations, if that has room.
+    /// Moves the permit to the limit for stalled conversations, if that has capacity. Called when
+    /// the conversation stalls.
     pub(crate) fn mark_stalled(&mut self) {
         if let Ok(slot) = Arc::clone(&self.stalled).try_acquire_owned() {
             self.slot = slot;
@@ -42,7 +43,7 @@ impl Permit {
 }
 
 impl PendingLimiter {
-    /// `standing_max` is the limit for stalled conversations, in addition to `max`.
+    /// `stalled_max` is the limit for stalled conversations, in addition to `max`.
     pub(crate) fn new(max: usize, conversation_max: usize, stalled_max: usize) -> Self {
         let max = max.min(Semaphore::MAX_PERMITS);
         let stalled_max = stalled_max.min(Semaphore::MAX_PERMITS);
@@ -57,7 +58,8 @@ impl PendingLimiter {
         }
     }
 
-    /// Waits for room, first in the conversation's own share: a caller that waits there takes no room from other conversations.
+    /// Waits for a permit. The conversation's share is acquired first, so that a caller blocked on
+    /// it takes no capacity from other conversations.
     pub(crate) async fn acquire(&self, conversation: &str) -> Result<Permit, AcquireError> {
         let share = self
             .conversation_semaphore(conversation)
@@ -89,7 +91,7 @@ impl PendingLimiter {
 }
 
 impl Conversations {
-    /// Removes finished conversations whenever the number has doubled since the last time.
+    /// Removes idle conversations whenever the map has doubled in size since the last sweep.
     fn sweep(&mut self) {
         if self.shares.len() >= self.sweep_at {
             self.shares.retain(|_, share| share.strong_count() > 0);
@@ -111,24 +113,32 @@ mod tests {
             .map(|permit| permit.expect("never closed"))
     }
 
-    /// A conversation that has used up its share waits; other conversations do not. Room that is given back can be used again.
+    /// A conversation that has exhausted its share waits, while others proceed. Released capacity
+    /// is reusable.
     #[test]
     fn full_conversation_does_not_block_others() {
         let limiter = PendingLimiter::new(5, 2, 0);
         let first = try_acquire(&limiter, "bob");
         let second = try_acquire(&limiter, "bob");
         assert!(first.is_some() && second.is_some());
-        assert!(try_acquire(&limiter, "bob").is_none(), "its share is taken");
+        assert!(
+            try_acquire(&limiter, "bob").is_none(),
+            "the conversation's share is exhausted"
+        );
         let others: Vec<_> = ["carol", "dave", "erin"]
             .map(|to| try_acquire(&limiter, to))
             .into();
         assert!(others.iter().all(Option::is_some));
-        assert!(try_acquire(&limiter, "frank").is_none(), "five in all");
+        assert!(
+            try_acquire(&limiter, "frank").is_none(),
+            "the total limit is five"
+        );
         drop(first);
         assert!(try_acquire(&limiter, "bob").is_some());
     }
 
-    /// Stalled conversations leave their room to others, until the limit for stalled conversations is reached.
+    /// Stalled conversations free their capacity for others, up to the limit for stalled
+    /// conversations.
     #[test]
     fn stalled_conversations_have_separate_limit() {
         let limiter = PendingLimiter::new(2, 2, 3);
@@ -145,7 +155,7 @@ mod tests {
         assert!(frank.is_some());
         assert!(
             try_acquire(&limiter, "grace").is_none(),
-            "Erin found no room aside"
+            "the stalled limit is full, so Erin keeps a regular permit"
         );
         stalled.pop();
         erin.mark_stalled();

@@ -1,4 +1,4 @@
-//! The types that go into and come out of a client.
+//! Types that a client sends and receives: send results, queue entries, receipts and events.
 
 use std::borrow::Cow;
 
@@ -24,9 +24,9 @@ use crate::error::ServerError;
     serde::Deserialize,
 )]
 pub struct Cursor {
-    /// Rises when the account is created again.
+    /// Incarnation of the queue. Increases when the account is recreated.
     pub incarnation: u64,
-    /// Counts the entries of the incarnation, from 1.
+    /// Sequence number within the incarnation, starting at 1.
     pub seq: u64,
 }
 
@@ -48,25 +48,39 @@ impl From<Cursor> for v1::Cursor {
     }
 }
 
-/// The final answer to one send: accepted (or a later status), or rejected permanently.
+/// Final result of a send: accepted (or a later status), or permanently rejected.
 #[derive(Clone, Debug)]
 pub struct SendResult {
-    /// The message's id.
+    /// The message id.
     pub id: String,
-    /// Its recipient.
+    /// The recipient: a user id or a group address.
     pub to: String,
-    /// `Accepted` or a later status, `Expired`, or `Rejected`.
+    /// `Accepted`, `Delivered`, `Read`, `Expired` or `Rejected`.
     pub status: Status,
-    /// The entry's place in the recipient's queue, if it was accepted.
+    /// Position of the message in the recipient's queue, if it was accepted. [`Receipt`]s refer to
+    /// its `seq`.
     pub message_ref: Option<Cursor>,
-    /// Why it was rejected.
+    /// The error, if the message was rejected. Its code is usually one of:
+    ///
+    /// - `NOT_FOUND`: the recipient has no account, or is a group that the sender does not belong
+    ///   to.
+    /// - `QUEUE_FULL`: the recipient's queue is full.
+    /// - `SENDER_QUOTA`: the sender has used up their share of the recipient's queue.
+    /// - `OVERSIZE_PROBABILITY`: the body exceeds the server's size limit.
+    /// - `INVALID`: the id, recipient, kind or TTL is malformed.
+    /// - `FORBIDDEN`: the sender may not post to the group, or may not edit or delete the related
+    ///   message.
+    /// - `ID_TOO_OLD`: the id is too old to be deduplicated. An earlier attempt may have been
+    ///   accepted.
+    /// - `POSITION_TAKEN`: the server processed the message, but no longer has the result.
+    /// - `INTERNAL`: the server failed. The message may have been accepted.
     pub error: Option<ServerError>,
-    /// The watch during which the message was last sent; 0 for none.
+    /// Number of the watch during which the message was last sent, or 0 for none.
     pub(crate) watch: u64,
 }
 
 impl SendResult {
-    /// Whether the message is or was in the recipient's queue.
+    /// Returns whether the server accepted the message, even if it has since expired.
     #[must_use]
     pub fn is_accepted(&self) -> bool {
         matches!(
@@ -75,15 +89,16 @@ impl SendResult {
         )
     }
 
-    /// Whether the message has reached `status`, or never will because it expired or was rejected.
+    /// Returns whether the message has reached `status`, or never will because it expired or was
+    /// rejected.
     #[must_use]
     pub fn has_reached(&self, status: Status) -> bool {
         self.status as i32 >= status as i32 && self.status != Status::Unspecified
     }
 }
 
-/// An accepted message, for a caller that stores it and asks for its status in a later run:
-/// [`Client::wait_status`](crate::Client::wait_status) takes it as an [`Answer`].
+/// Serializable reference to an accepted message, for querying its status after a restart. Convert
+/// it into a [`SendResult`] to pass it to [`Client::wait_status`](crate::Client::wait_status).
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct AcceptedMessage {
     id: String,
@@ -92,7 +107,8 @@ pub struct AcceptedMessage {
 }
 
 impl SendResult {
-    /// What must be stored to ask for the message's status later. `None` if it was not accepted.
+    /// Returns the data to persist in order to query the message's status later, or `None` if the
+    /// message was not accepted.
     #[must_use]
     pub fn accepted_message(&self) -> Option<AcceptedMessage> {
         Some(AcceptedMessage {
@@ -116,44 +132,48 @@ impl From<AcceptedMessage> for SendResult {
     }
 }
 
-/// A skipped range of at least this length follows a loss of data on the server. It says that entries may be missing, not how many.
+/// Minimum length, in seqs, of a skipped range that indicates data loss on the server. Entries may
+/// be missing, but the length of the range is not their count.
 pub const LOST_RANGE_MIN: u64 = 1 << 31;
 
-/// One item of the user's own queue. Numbers never repeat or decrease within an incarnation.
+/// An item from the user's queue. Seqs never repeat or decrease within an incarnation.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Incoming {
     /// A message to this user.
     Delivery(Delivery),
-    /// A message that another device of this user has sent. `envelope.to` is its recipient. `envelope.place` is its place in the
-    /// recipient's queue, to which [`Receipt`]s refer.
+    /// A message sent by another device of this user. `envelope.to` is its recipient, and
+    /// `envelope.message_ref` is its position in the recipient's queue, to which [`Receipt`]s
+    /// refer.
     Copy(Delivery),
-    /// News about the user's account from the server. `envelope.body` is an encoded [`v1::Notice`].
+    /// A system message about the user's account. `envelope.body` is an encoded [`v1::Notice`].
     Notice(Delivery),
-    /// This device never gets these entries: they have expired, or the queue was full and another device of the user had
-    /// received them, or this device itself has sent the messages.
+    /// Entries that this device will never receive: they expired, were evicted from a full queue
+    /// after another of the user's devices received them, or were sent by this device.
     Skipped {
         /// The queue's incarnation.
         incarnation: u64,
-        /// First of the range.
+        /// First seq of the range.
         first: u64,
-        /// Last of the range, inclusive.
+        /// Last seq of the range, inclusive.
         last: u64,
-        /// The range is known to hold only messages that this device itself has sent, so nothing is missing.
+        /// Whether the range is known to contain only messages sent by this device, in which case
+        /// nothing is missing.
         own: bool,
     },
-    /// These entries were neither delivered nor reported as skipped: another session of this device has acknowledged them.
+    /// Entries that were neither delivered nor reported as skipped, because another session of this
+    /// device acknowledged them.
     Missing {
         /// The queue's incarnation.
         incarnation: u64,
-        /// First of the range.
+        /// First seq of the range.
         first: u64,
-        /// Last of the range, inclusive.
+        /// Last seq of the range, inclusive.
         last: u64,
     },
 }
 
 impl Incoming {
-    /// The end of this item: the cursor to acknowledge once the item is stored.
+    /// Returns the cursor at the end of this item. Acknowledge it once the item is stored.
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         let (incarnation, seq) = match self {
@@ -171,27 +191,27 @@ impl Incoming {
     }
 }
 
-/// An entry of the user's own queue.
+/// An entry of the user's queue.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Delivery {
     /// The queue's incarnation.
     pub incarnation: u64,
-    /// Its number in the queue.
+    /// The entry's sequence number in the queue.
     pub seq: u64,
     /// The message.
     pub envelope: v1::Envelope,
 }
 
-/// Where messages come from: a user, or a group.
+/// The origin of incoming messages: a user or a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessageSource {
     pub(crate) from: String,
-    /// With a group: the place of the last message.
+    /// For a group, the message ref of the last message.
     pub(crate) message_ref: Option<Cursor>,
 }
 
 impl MessageSource {
-    /// The user or the group.
+    /// Returns the user id or group address.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.from
@@ -199,14 +219,14 @@ impl MessageSource {
 }
 
 impl From<&str> for MessageSource {
-    /// This user.
+    /// Creates a source from a user id.
     fn from(user: &str) -> Self {
         user.to_owned().into()
     }
 }
 
 impl From<String> for MessageSource {
-    /// This user.
+    /// Creates a source from a user id.
     fn from(user: String) -> Self {
         Self {
             from: user,
@@ -216,7 +236,7 @@ impl From<String> for MessageSource {
 }
 
 impl From<&v1::Envelope> for MessageSource {
-    /// The sender of this message, or the group that it was sent to.
+    /// Uses the group that the message was sent to, or otherwise its sender.
     fn from(envelope: &v1::Envelope) -> Self {
         if envelope.group.is_empty() {
             envelope.from.clone().into()
@@ -230,7 +250,7 @@ impl From<&v1::Envelope> for MessageSource {
 }
 
 impl Delivery {
-    /// The cursor to acknowledge once the entry is stored.
+    /// Returns the cursor to acknowledge once the entry is stored.
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         Cursor {
@@ -240,7 +260,8 @@ impl Delivery {
     }
 }
 
-/// A message's text for people. `None` if it has none: it is data, or a notice.
+/// Returns the display text of a message, or `None` for data messages, notices and bodies that
+/// cannot be decoded.
 #[must_use]
 pub fn message_text(envelope: &v1::Envelope) -> Option<Cow<'_, str>> {
     match envelope.kind() {
@@ -259,7 +280,7 @@ pub fn message_text(envelope: &v1::Envelope) -> Option<Cow<'_, str>> {
     }
 }
 
-/// The file that a message is about, also if it comes from an XMPP client. `None` if there is none.
+/// Returns the file attached to a message, if any. Also handles messages from XMPP clients.
 #[must_use]
 pub fn message_file(envelope: &v1::Envelope) -> Option<v1::File> {
     let body = envelope.body.clone();
@@ -270,7 +291,7 @@ pub fn message_file(envelope: &v1::Envelope) -> Option<v1::File> {
     }
 }
 
-/// A number of bytes for people.
+/// Formats a byte count for display.
 fn format_size(bytes: u64) -> String {
     match bytes {
         0..10_000 => format!("{bytes} bytes"),
@@ -279,7 +300,7 @@ fn format_size(bytes: u64) -> String {
     }
 }
 
-/// News about the user's account, as a text for people.
+/// Returns a human-readable description of an account notice.
 #[must_use]
 pub fn notice_text(envelope: &v1::Envelope) -> String {
     use v1::notice::Notice as NoticeKind;
@@ -293,7 +314,7 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
         }
         Ok(Some(NoticeKind::DeviceRemoved(device))) => {
             let reason = if device.was_idle {
-                ", because it was not connected for a long time"
+                " because it was inactive for too long"
             } else {
                 ""
             };
@@ -314,21 +335,16 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
         Ok(Some(NoticeKind::LockChanged(changed))) => format_lock_notice(&changed),
         Ok(Some(NoticeKind::Read(read))) => {
             let device = envelope.device;
-            format!(
-                "your device {device} has read the messages of {}",
-                read.from
-            )
+            format!("your device {device} read the messages from {}", read.from)
         }
         Ok(Some(NoticeKind::Undelivered(undelivered))) => {
             let (members, group) = (undelivered.members.join(", "), &undelivered.group);
             format!(
-                "message {} to {group} does not reach {members}: their queues are full",
+                "message {} to {group} was not delivered to {members}: their queues are full",
                 undelivered.id
             )
         }
-        Ok(None) | Err(_) => {
-            "a notice about your account that this version does not know".to_owned()
-        }
+        Ok(None) | Err(_) => "an account notice that this version does not support".to_owned(),
     }
 }
 
@@ -339,11 +355,10 @@ fn format_lock_notice(changed: &v1::LockNotice) -> String {
     };
     if changed.is_set {
         format!(
-            "{actor} has set a registration lock: soon your number can be registered only with its code. If this was not you, \
-             remove the device and the lock now, or register your number again"
+            "{actor} set a registration lock: soon its code will be required to register your number. If this was not you, remove the device and the lock now, or register your number again"
         )
     } else {
-        format!("{actor} has removed the registration lock")
+        format!("{actor} removed the registration lock")
     }
 }
 
@@ -354,7 +369,7 @@ fn format_group_notice(changed: &v1::GroupNotice) -> String {
         by: actor,
         ..
     } = changed;
-    let mut text = format!("{actor} has changed the group {name} ({group})");
+    let mut text = format!("{actor} updated the group {name} ({group})");
     for (label, users) in [("added", &changed.added), ("removed", &changed.removed)] {
         if !users.is_empty() {
             text += &format!(", {label}: {}", users.join(", "));
@@ -365,7 +380,7 @@ fn format_group_notice(changed: &v1::GroupNotice) -> String {
     text + &roles.collect::<String>()
 }
 
-/// A role in a group, as a word for people.
+/// Returns the display name of a group role.
 #[must_use]
 pub fn role_name(role: v1::GroupRole) -> &'static str {
     match role {
@@ -378,32 +393,35 @@ pub fn role_name(role: v1::GroupRole) -> &'static str {
 fn format_contact_notice(changed: &v1::ContactNotice) -> String {
     let user = changed.contact.as_ref().map_or("", |contact| &contact.user);
     match changed.action() {
-        v1::Subscription::Subscribe => format!("{user} asks to see when you are online"),
-        v1::Subscription::Subscribed => format!("{user} lets you see their presence"),
+        v1::Subscription::Subscribe => format!("{user} wants to see when you are online"),
+        v1::Subscription::Subscribed => format!("{user} is sharing their presence with you"),
         v1::Subscription::Unsubscribe => {
             format!("{user} no longer wants to see when you are online")
         }
-        v1::Subscription::Unsubscribed => format!("{user} does not let you see their presence"),
-        v1::Subscription::Unspecified => format!("your contact {user} was changed"),
+        v1::Subscription::Unsubscribed => format!("{user} is not sharing their presence with you"),
+        v1::Subscription::Unspecified => format!("your contact {user} was updated"),
     }
 }
 
-/// A new status of messages that this user sent to `peer`.
+/// A status update for messages that this user sent to `peer`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// Rises with every receipt of this user; see [`Client::ack_receipts`](crate::Client::ack_receipts).
+    /// Increases with every receipt for this user. Pass it to
+    /// [`Client::ack_receipts`](crate::Client::ack_receipts).
     pub revision: u64,
     /// The recipient of the messages.
     pub peer: String,
     /// `Delivered`, `Read` or `Expired`.
     pub status: Status,
-    /// The incarnation of the peer's queue to which the numbers belong.
+    /// Incarnation of the peer's queue that the seqs refer to.
     pub incarnation: u64,
-    /// Every accepted message up to this seq, except those reported expired before.
+    /// Watermark: covers every accepted message up to and including this seq, except those already
+    /// reported as expired.
     pub up_to_seq: u64,
-    /// Instead of `up_to_seq`: exactly these ranges, both ends included.
+    /// Inclusive seq ranges that the receipt covers, as an alternative to `up_to_seq`.
     pub ranges: Vec<(u64, u64)>,
-    /// With `up_to_seq`: messages in these ranges were lost by the server. They have expired, unless they were delivered before.
+    /// Inclusive seq ranges that the server lost; accompanies `up_to_seq`. Their messages count as
+    /// expired unless they were already delivered.
     pub lost: Vec<(u64, u64)>,
 }
 
@@ -422,37 +440,39 @@ impl From<v1::Receipt> for Receipt {
     }
 }
 
-/// An event of the session.
+/// A session lifecycle event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// A session has begun.
+    /// A session was established.
     Connected {
-        /// The name of the server's node.
+        /// Name of the node that serves the session.
         node: String,
     },
-    /// The session has ended, and the client reconnects.
+    /// The session ended or a connection attempt failed. The client reconnects automatically.
     Disconnected {
-        /// The reason.
+        /// Human-readable cause.
         reason: String,
     },
-    /// The server sends receipts from now on.
+    /// The server has started to push receipts.
     Watching,
-    /// Receipts up to this revision were dropped before this client received them. The client asks for the status of the messages
-    /// that callers wait for. A caller that tracks statuses itself must send its open messages again under their ids.
+    /// Receipts up to a revision were dropped before this client received them. The client queries
+    /// the status of messages that callers are waiting for. A caller that tracks statuses itself
+    /// must resend its unresolved messages with their original ids.
     ReceiptsMissed {
-        /// Acknowledge this revision like any other.
+        /// The last missed revision. Acknowledge it like any other.
         up_to: u64,
     },
-    /// The server rejected an acknowledgement permanently.
+    /// The server permanently rejected an acknowledgment, for example with `BAD_CURSOR`.
     AckRejected(ServerError),
-    /// The server rejected the client's cursor. Reading continues at the server's cursor.
+    /// The server rejected the client's cursor (`BAD_CURSOR`). Delivery resumes at the server's
+    /// cursor.
     CursorReset,
-    /// The client has ended.
+    /// The client has terminated and will not reconnect.
     Terminated(crate::Error),
 }
 
-/// A message for the pipeline.
+/// A message submitted to the send pipeline.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) id: String,
@@ -463,6 +483,6 @@ pub(crate) struct Outgoing {
     pub(crate) urgent: bool,
     pub(crate) relates_to: Option<Box<v1::Reference>>,
     pub(crate) created_at: Moment,
-    /// Given by the caller; otherwise `made` on the server's clock.
+    /// Set by the caller. Defaults to `created_at`, converted to the server's clock.
     pub(crate) sent_at_ms: Option<u64>,
 }

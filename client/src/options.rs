@@ -1,4 +1,4 @@
-//! The options of a client and of a message, with their defaults.
+//! Client and per-message options, with their defaults.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,57 +10,66 @@ use crate::error::Error;
 use crate::message::Cursor;
 use crate::tls::Trust;
 
-/// How a client connects, and how much it may hold.
+/// Connection settings and limits of a [`Client`](crate::Client).
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port`, or `https://host:port` for TLS; at least one, and all of one kind. The client starts at a random one.
+    /// Server addresses: `host:port`, or `https://host:port` for TLS. At least one is required, and
+    /// either all or none must use TLS. The client starts with a random one.
     pub servers: Vec<String>,
-    /// The `https://` servers that the client trusts.
+    /// Trust policy for the certificates of `https://` servers. Default: [`Trust::System`].
     pub trust: Trust,
-    /// The user and device that connect.
+    /// Credentials of the connecting device.
     pub credentials: Credentials,
-    /// Receive the device's queue. A newer attachment of the same device displaces an older one.
+    /// If set, the client receives the device's queue. A newer attachment of the same device
+    /// displaces an older one.
     pub attach: Option<AttachOptions>,
-    /// For a program that stores its cursor: the seq that it had stored before each
-    /// [`Incoming::Skipped`](crate::Incoming::Skipped) of at least
+    /// For applications that persist their cursor: the seq stored before each
+    /// [`Incoming::Skipped`](crate::Incoming::Skipped) range of at least
     /// [`LOST_RANGE_MIN`](crate::LOST_RANGE_MIN) seqs, newest first. If the server is restored
-    /// twice, they keep entries from before the first restore from arriving again. May be empty.
+    /// twice, these prevent redelivery of entries from before the first restore. May be empty.
     pub seqs_before_jumps: Vec<u64>,
-    /// Receive receipts as they arrive. Displaces no other session and moves no cursor.
+    /// Whether to receive receipts as they arrive. Watching neither displaces another session nor
+    /// moves a cursor.
     pub watch: bool,
-    /// Name and version of the software, for the operator.
+    /// Name and version of the client software, reported to the operator.
     pub user_agent: String,
-    /// Maximum number of unanswered messages. Beyond it [`send`](crate::Client::send) waits.
+    /// Maximum number of messages awaiting a result. At the limit, [`send`](crate::Client::send)
+    /// waits. Default: 1,024.
     pub pending_max: usize,
-    /// The same for messages to one recipient, so that a stalled conversation leaves room for the others.
+    /// Maximum number of messages to one recipient awaiting a result, so that a stalled
+    /// conversation cannot starve the others. Default: 256.
     pub conversation_pending_max: usize,
-    /// Maximum number of messages in stalled conversations, in which the server has rejected a message for now. They do
-    /// not count in `pending_max`; messages beyond this limit do.
+    /// Maximum number of messages in stalled conversations, which are those waiting to retry a
+    /// rejected message. They count toward `pending_max` only beyond this limit. Default: 4,096.
     pub stalled_max: usize,
-    /// Maximum number of messages whose status callers wait for. Beyond it [`wait_status`](crate::Client::wait_status)
-    /// first waits for room.
+    /// Maximum number of concurrent [`wait_status`](crate::Client::wait_status) calls. Further
+    /// calls first wait for capacity. Default: 16,384.
     pub status_waits_max: usize,
-    /// The same for messages to one recipient.
+    /// Maximum number of concurrent `wait_status` calls for messages to one recipient. Default:
+    /// 4,096.
     pub conversation_status_waits_max: usize,
-    /// Time-out for a connection, including its greeting.
+    /// Timeout for a connection attempt, including the session handshake. Default: 3 s.
     pub connect_timeout: Duration,
-    /// The client sends a ping when the server was silent for this long.
+    /// Time without a frame from the server after which the client sends a ping. Default: 2 s.
     pub ping_interval: Duration,
-    /// The client gives up a connection when nothing arrived for this long, or when the machine slept for this long.
-    /// Must be longer than `ping_after`.
+    /// Time without a frame from the server, or spent in system sleep, after which the client drops
+    /// the connection. Must be longer than `ping_interval`. Default: 5 s.
     pub idle_timeout: Duration,
-    /// The client reconnects when messages are in flight and no answer arrived for this long.
+    /// Time without a response, while messages are in flight, after which the client reconnects.
+    /// Default: 30 s.
     pub response_timeout: Duration,
-    /// The pause after the first failure. It doubles with each failure, with jitter, up to `backoff_max`.
+    /// Delay after the first failure. It doubles with each further failure, with jitter, up to
+    /// `backoff_max`. Default: 50 ms.
     pub backoff_min: Duration,
-    /// The longest pause.
+    /// Maximum backoff delay. Default: 3 s.
     pub backoff_max: Duration,
-    /// How long [`close`](crate::Client::close) waits for acknowledgements to be committed.
+    /// Maximum time that [`close`](crate::Client::close) waits for acknowledgments to be committed.
+    /// Default: 5 s.
     pub close_timeout: Duration,
 }
 
 impl Options {
-    /// A client that only sends, with the default limits.
+    /// Creates options for a send-only client with the default limits.
     pub fn new(servers: Vec<String>, credentials: Credentials) -> Self {
         Self {
             servers,
@@ -94,7 +103,7 @@ impl Options {
         }
     }
 
-    /// Also receives the device's queue.
+    /// Enables receiving the device's queue.
     #[must_use]
     pub fn attach(self, attach: AttachOptions) -> Self {
         Self {
@@ -103,7 +112,7 @@ impl Options {
         }
     }
 
-    /// Also receives receipts.
+    /// Enables receiving receipts.
     #[must_use]
     pub fn watch(self) -> Self {
         Self {
@@ -122,27 +131,30 @@ impl Options {
         ];
         if limits.contains(&0) {
             return invalid(
-                "pending_max, open_max and their shares for one conversation must be at least 1",
+                "pending_max, status_waits_max and their per-conversation limits must be at least 1",
             );
         }
         if self.idle_timeout <= self.ping_interval {
-            return invalid("silence_max must be longer than ping_after");
+            return invalid("idle_timeout must be longer than ping_interval");
         }
         if self.backoff_min.is_zero() || self.backoff_max < self.backoff_min {
-            return invalid("backoff_min must be positive, and backoff_max at least as long");
+            return invalid("backoff_min must be positive and must not exceed backoff_max");
         }
         Ok(())
     }
 }
 
-/// How the queue is received.
+/// Options for receiving the device's queue.
 #[derive(Clone, Copy, Debug)]
 pub struct AttachOptions {
-    /// The caller has stored everything up to this cursor. `None`: start at the cursor that the server has for the device.
+    /// Cursor up to which the caller has stored all entries. `None` starts at the server's cursor
+    /// for the device.
     pub cursor: Option<Cursor>,
-    /// Maximum number of entries that the client may have unacknowledged.
+    /// Maximum number of unacknowledged entries. The server caps it at its own maximum, which 0
+    /// also selects. Default: 256.
     pub window_entries: u32,
-    /// The same in bytes of bodies. 0: the server's default.
+    /// Maximum total body size of unacknowledged entries, in bytes. The server caps it at its own
+    /// maximum, which 0 also selects. Default: 0.
     pub window_bytes: u64,
 }
 
@@ -156,21 +168,26 @@ impl Default for AttachOptions {
     }
 }
 
-/// The optional properties of a message.
+/// Optional properties of a message.
 #[derive(Clone, Debug)]
 pub struct SendOptions {
-    /// 1 to 64 bytes, unique for this device and recipient. `None`: a random id.
+    /// Message id for deduplication: 1 to 64 bytes, unique per device and recipient. `None`
+    /// generates a random id.
     pub id: Option<String>,
-    /// The type of the body.
+    /// Type of the body. Default: [`Kind::Text`].
     pub kind: Kind,
-    /// How long the message may wait for delivery. `None`: the server's default.
+    /// Time to live of the undelivered message, with millisecond precision. `None` uses the
+    /// server's default.
     pub ttl: Option<Duration>,
-    /// For a call: wakes the recipient's devices at once, also if they were woken before. Set a short `ttl`, too.
+    /// Whether to send push notifications to the recipient's devices immediately, even if they were
+    /// already notified. Intended for calls; combine it with a short `ttl`.
     pub urgent: bool,
-    /// The earlier message that this one answers, reacts to, edits or deletes.
+    /// The earlier message that this one replies to, reacts to, edits or deletes.
     pub relates_to: Option<Reference>,
-    /// When the id was made, in milliseconds since the Unix epoch. For callers that keep ids across restarts: the
-    /// server rejects an id that is too old to be remembered, instead of accepting the message twice. `None`: now.
+    /// Creation time of the id, in milliseconds since the Unix epoch. `None` means now.
+    ///
+    /// Set it if you reuse ids across restarts: the server then rejects an id that is too old to
+    /// deduplicate with `ID_TOO_OLD`, instead of accepting the message twice.
     pub sent_at_ms: Option<u64>,
 }
 
@@ -188,7 +205,7 @@ impl Default for SendOptions {
 }
 
 impl SendOptions {
-    /// Sets the id.
+    /// Sets the message id: 1 to 64 bytes, unique per device and recipient.
     #[must_use]
     pub fn id(self, id: impl Into<String>) -> Self {
         Self {
@@ -203,7 +220,7 @@ impl SendOptions {
         Self { kind, ..self }
     }
 
-    /// Sets how long the message may wait for delivery.
+    /// Sets the time to live of the undelivered message, with millisecond precision.
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Self {
         Self {

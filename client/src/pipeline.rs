@@ -1,6 +1,7 @@
-//! All unanswered messages of the client. Conversations take turns.
+//! The send pipeline: all pending messages of the client, scheduled round-robin by conversation.
 //!
-//! A conversation that is stalled, pauses, or has used up its share of the window is skipped; the others continue.
+//! A conversation that is stalled, backing off, or has exhausted its share of the window is
+//! skipped, so that the others continue.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,18 +20,18 @@ use crate::message::Outgoing;
 use crate::round_robin::RoundRobin;
 use crate::window::Window;
 
-/// Beyond this number of known conversations the idle ones are forgotten, with their chains.
+/// Number of tracked conversations at which idle ones are evicted, along with their producer state.
 const IDLE_CONVERSATIONS_MAX: usize = 4096;
 
 #[derive(Debug)]
 pub(crate) struct Pipeline {
     conversations: HashMap<Arc<str>, Conversation>,
     scheduler: RoundRobin,
-    /// The chain of new conversations.
+    /// Producer id for new conversations.
     producer_id: u64,
     backoff: Backoff,
     pending: usize,
-    /// The largest body that the server accepts; known after the first greeting.
+    /// The server's body size limit. Known after the first handshake.
     body_bytes_max: Option<usize>,
 }
 
@@ -46,9 +47,9 @@ impl Pipeline {
         }
     }
 
-    /// Sets the largest body that the server accepts. A larger body is rejected here and never sent, because a frame
-    /// beyond the server's limit would end the stream with everything else on it. A message that was sent before may
-    /// have been accepted under another limit, so only the server can answer it.
+    /// Sets the server's body size limit. Larger bodies are rejected locally, because an oversized
+    /// frame would close the stream for all other messages too. A message that was already sent may
+    /// have been accepted under a different limit, so only the server can decide its result.
     pub(crate) fn set_body_limit(&mut self, bytes_max: usize) {
         self.body_bytes_max = Some(bytes_max);
         for conversation in self.conversations.values_mut() {
@@ -56,8 +57,8 @@ impl Pipeline {
         }
     }
 
-    /// Queues a message. The permit is given back with the answer. If a message with this id is unanswered already, it
-    /// is not sent twice: both callers get the same answer.
+    /// Enqueues a message. The permit is released with the result. If a message with this id is
+    /// already pending, it is not sent twice: both callers get the same result.
     pub(crate) fn push(&mut self, message: Outgoing, reply: Reply, permit: Permit) {
         let to: Arc<str> = message.to.as_str().into();
         self.evict_idle();
@@ -74,7 +75,7 @@ impl Pipeline {
             .body_bytes_max
             .is_some_and(|max| message.body.len() > max)
         {
-            // The message takes no position, so the messages behind it continue.
+            // The message takes no position, so it does not block later ones.
             let _ = reply.send(Ok(too_large_response(message)));
             return;
         }
@@ -83,7 +84,7 @@ impl Pipeline {
         self.enqueue(&to);
     }
 
-    /// The next message to send now, if there is one. It counts in `window`.
+    /// Returns the next message to send, if any, and counts it in `window`.
     pub(crate) fn next(
         &mut self,
         now: Instant,
@@ -101,7 +102,7 @@ impl Pipeline {
         Some(send)
     }
 
-    /// Whether [`next`](Self::next) would find something.
+    /// Returns whether [`next`](Self::next) would return a message.
     pub(crate) fn has_next(&mut self, now: Instant, window: &Window) -> bool {
         self.resume_due(now);
         let conversations = &self.conversations;
@@ -109,12 +110,12 @@ impl Pipeline {
         self.scheduler.has_next(window, can_send)
     }
 
-    /// When the next pause ends, if there is one.
+    /// Returns the time at which the next backoff ends, if any.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.scheduler.next_deadline()
     }
 
-    /// Whether this message waits for its answer on this connection.
+    /// Returns whether this message is awaiting a response on the current connection.
     pub(crate) fn is_in_flight(&self, to: &str, id: &str) -> bool {
         self.conversations
             .get(to)
@@ -142,14 +143,14 @@ impl Pipeline {
         outcome
     }
 
-    /// The window has room again for this recipient.
+    /// Reschedules a conversation once the window has capacity for it again.
     pub(crate) fn resume(&mut self, to: &str) {
         if let Some(to) = self.shared_key(to) {
             self.enqueue(&to);
         }
     }
 
-    /// The connection has ended: everything unanswered is sent again on the next one, in order.
+    /// Schedules all pending messages to be resent, in order, on the next connection.
     pub(crate) fn on_disconnected(&mut self) {
         self.scheduler.clear();
         for (to, conversation) in &mut self.conversations {
@@ -160,7 +161,7 @@ impl Pipeline {
         }
     }
 
-    /// Answers every unanswered message with this error.
+    /// Fails every pending message with this error.
     pub(crate) fn fail(&mut self, error: &Error) {
         for (_, conversation) in self.conversations.drain() {
             conversation.fail(error);
@@ -181,7 +182,7 @@ impl Pipeline {
         }
     }
 
-    /// Ends the pauses whose time is over.
+    /// Resumes conversations whose backoff has elapsed.
     fn resume_due(&mut self, now: Instant) {
         while let Some(to) = self.scheduler.pop_due(now) {
             if let Some(conversation) = self.conversations.get_mut(&to) {
@@ -191,8 +192,8 @@ impl Pipeline {
         }
     }
 
-    /// Forgets idle conversations. A forgotten conversation starts again under another chain, because its positions are
-    /// no longer known.
+    /// Evicts idle conversations. An evicted conversation restarts with a new producer id, because
+    /// its positions are lost.
     fn evict_idle(&mut self) {
         if self.conversations.len() < IDLE_CONVERSATIONS_MAX.max(2 * self.pending) {
             return;

@@ -1,4 +1,5 @@
-//! Read marks. Each conversation has one in flight, which is sent after the acknowledgement up to the mark is committed.
+//! Read marks. Each conversation has at most one in flight, and a mark is sent only after the
+//! acknowledgment up to its cursor is committed.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
 
 #[derive(Debug)]
 pub(crate) struct ReadMarks {
-    /// Bounded by the permits of the waiting marks.
+    /// Bounded by the permits of the pending marks.
     conversations: BTreeMap<String, Conversation>,
     backoff: Backoff,
 }
@@ -24,7 +25,7 @@ pub(crate) struct ReadMarks {
 #[derive(Debug)]
 struct PendingMark {
     up_to: Cursor,
-    /// As [`Source::place`].
+    /// See [`MessageSource::message_ref`].
     message_ref: Option<Cursor>,
     reply: Reply,
     _permit: Permit,
@@ -39,7 +40,7 @@ struct Conversation {
 }
 
 impl Conversation {
-    /// The furthest waiting mark that may be sent.
+    /// Returns the highest pending mark that can be sent.
     fn highest_sendable(&self, committed: Option<Cursor>) -> Option<&PendingMark> {
         let pending = self.pending.iter();
         let sendable = pending.filter(|mark| Some(mark.up_to) <= committed);
@@ -150,7 +151,7 @@ impl ReadMarks {
         }
     }
 
-    /// Moves the marks of discarded entries to the end of the entries that are left.
+    /// Moves marks on discarded entries back to the last remaining entry.
     pub(crate) fn rewind(&mut self, rewind: &Rewind) {
         if rewind.is_empty() {
             return;

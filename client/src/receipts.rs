@@ -1,10 +1,12 @@
-//! Messages for whose delivery a caller waits. Receipts settle them. Where receipts may have been missed, the client
-//! asks for the status by the message's id and place (`Send.status_of`).
+//! Tracks messages whose delivery status a caller is waiting for. Receipts resolve the waits. If
+//! receipts may have been missed, the client queries the status by message id and message ref
+//! (`Send.status_of`).
 //!
-//! The server pushes receipts from each `Watching` notice until the connection ends. This period is a *watch*. A
-//! receipt can arrive before the answer to its message, so the receipts of the current watch are kept, up to a limit,
-//! and a message that was sent during this watch needs no question. The client asks about all other messages, and until
-//! the answer arrives no receipt counts for them: a receipt does not cover what was reported expired before.
+//! The server pushes receipts from each `Watching` frame until the connection ends. This period is
+//! a *watch*. A receipt can arrive before the response to its message, so the receipts of the
+//! current watch are retained, up to a limit, and a message sent during this watch needs no query.
+//! All other messages are queried, and receipts are ignored for them until the response arrives,
+//! because a receipt does not cover messages that were already reported as expired.
 
 use std::collections::HashMap;
 
@@ -19,21 +21,23 @@ use crate::message::{Cursor, Receipt, SendResult};
 use crate::status_queries::StatusQueries;
 use crate::window::Window;
 
-/// Conversations whose receipts are kept. Beyond this number all are forgotten, and the client asks about every open message.
+/// Maximum number of conversations whose receipts are retained. At the limit, all are discarded and
+/// the client queries every tracked message.
 const WATERMARKS_MAX: usize = 4096;
-/// Ranges kept per conversation, with the same effect beyond.
+/// Maximum number of ranges retained per conversation. Exceeding it discards all retained receipts,
+/// and the client queries every tracked message.
 const RANGES_MAX: usize = 1024;
 
 pub(crate) type Reply = oneshot::Sender<Result<SendResult, Error>>;
 
 #[derive(Debug)]
 pub(crate) struct ReceiptTracker {
-    /// Open messages by (recipient, id).
+    /// Tracked messages, by (recipient, id).
     tracked: HashMap<(String, String), TrackedMessage>,
     queries: StatusQueries,
-    /// The receipts of this watch, by (peer, incarnation).
+    /// Receipts of the current watch, by (peer, incarnation).
     watermarks: HashMap<(String, u64), Watermarks>,
-    /// The number of the last watch. `watching` says whether it still goes on.
+    /// Number of the latest watch. It is still active if `watching` is set.
     watch: u64,
     watching: bool,
 }
@@ -42,7 +46,7 @@ pub(crate) struct ReceiptTracker {
 struct TrackedMessage {
     result: SendResult,
     waiters: Vec<(Status, Reply, Permit)>,
-    /// The status was known at some time in the current watch, so receipts settle it.
+    /// Whether the status was known at some point in the current watch, so that receipts apply.
     covered: bool,
 }
 
@@ -50,7 +54,7 @@ struct TrackedMessage {
 struct Watermarks {
     delivered: u64,
     read: u64,
-    /// What was told of exactly these messages.
+    /// Statuses reported for explicit seq ranges.
     ranges: Vec<((u64, u64), Status)>,
 }
 
@@ -79,12 +83,12 @@ impl ReceiptTracker {
         }
     }
 
-    /// The current watch; 0 for none.
+    /// Returns the number of the current watch, or 0 for none.
     pub(crate) fn watch(&self) -> u64 {
         if self.watching { self.watch } else { 0 }
     }
 
-    /// Waits until the message has reached `status`, or never will.
+    /// Registers a waiter that resolves once the message has reached `status` or never will.
     pub(crate) fn wait(
         &mut self,
         result: SendResult,
@@ -117,14 +121,14 @@ impl ReceiptTracker {
         }
     }
 
-    /// A watch begins: ask about every open message.
+    /// Starts a new watch, and queries every tracked message.
     pub(crate) fn watching(&mut self) {
         self.watch += 1;
         self.watching = true;
         self.reset_watermarks();
     }
 
-    /// Receipts were missed or are no longer kept. The same as a new watch.
+    /// Handles missed or discarded receipts like the start of a new watch.
     pub(crate) fn on_receipts_missed(&mut self) {
         self.watch += 1;
         self.reset_watermarks();
@@ -182,7 +186,7 @@ impl ReceiptTracker {
         self.queries.next_deadline()
     }
 
-    /// The next question, which counts in `window`.
+    /// Returns the next status query, if any, and counts it in `window`.
     pub(crate) fn next(
         &mut self,
         now: Instant,
@@ -209,12 +213,12 @@ impl ReceiptTracker {
         })
     }
 
-    /// Whether this answer belongs to a question.
+    /// Returns whether a status query for this message is in flight.
     pub(crate) fn is_query_in_flight(&self, to: &str, id: &str) -> bool {
         self.queries.is_in_flight(to, id)
     }
 
-    /// Returns the rejection, if the question must be asked again.
+    /// Handles the response to a status query. Returns the rejection if the query must be retried.
     pub(crate) fn handle_response(
         &mut self,
         response: v1::SendResponse,
@@ -223,7 +227,7 @@ impl ReceiptTracker {
         let key = (response.to.clone(), response.id.clone());
         let watch = self.queries.take_in_flight(&key.0, &key.1)?;
         let Some(tracked) = self.tracked.get_mut(&key) else {
-            // A receipt has settled the message before.
+            // A receipt has already resolved the message.
             self.queries.reset_backoff(&key.0);
             return None;
         };
@@ -259,7 +263,7 @@ impl ReceiptTracker {
         None
     }
 
-    /// The window has room again for this recipient.
+    /// Reschedules a conversation once the window has capacity for it again.
     pub(crate) fn resume(&mut self, to: &str) {
         self.queries.resume(to);
     }
@@ -296,7 +300,7 @@ impl ReceiptTracker {
     }
 }
 
-/// The status of the message according to the receipts of the current watch.
+/// Returns the message's status according to the receipts of the current watch.
 fn status_from_receipts(
     watermarks: &HashMap<(String, u64), Watermarks>,
     tracked: &TrackedMessage,
@@ -313,7 +317,8 @@ fn status_from_receipts(
         .unwrap_or(Status::Accepted)
 }
 
-/// A status only rises: accepted, delivered, read. Expired is final.
+/// Advances the status and resolves waiters. A status never regresses: accepted, delivered, read.
+/// Expired is final.
 fn advance_status(tracked: &mut TrackedMessage, status: Status) {
     // A message that was delivered before the server lost it stays delivered.
     let is_delivered = matches!(tracked.result.status, Status::Delivered | Status::Read);

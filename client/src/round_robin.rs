@@ -1,4 +1,5 @@
-//! The order in which conversations send. Those that may have something to send take turns; others pause.
+//! Round-robin scheduling of conversations. Those that may have something to send take turns;
+//! others are paused until a deadline.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
@@ -12,20 +13,21 @@ pub(crate) struct RoundRobin {
     ready: VecDeque<Arc<str>>,
     /// The conversations in `ready`.
     queued: HashSet<Arc<str>>,
-    /// Ordered by the end of the pause.
+    /// Ordered by deadline.
     paused: BTreeSet<(Instant, Arc<str>)>,
 }
 
 impl RoundRobin {
-    /// Adds the conversation at the end, unless it is queued already.
+    /// Appends the conversation, unless it is already queued.
     pub(crate) fn enqueue(&mut self, conversation: &Arc<str>) {
         if self.queued.insert(Arc::clone(conversation)) {
             self.ready.push_back(Arc::clone(conversation));
         }
     }
 
-    /// Whether the first conversation has something to send and room in the window. Conversations that cannot send are removed
-    /// from the queue. They must be enqueued again when they can: after an answer, after their pause, or on the next connection.
+    /// Returns whether a conversation has something to send and capacity in the window.
+    /// Conversations ahead of it that cannot send are dequeued, and must be enqueued again once
+    /// they can: after a response, after their backoff, or on the next connection.
     pub(crate) fn has_next(&mut self, window: &Window, can_send: impl Fn(&str) -> bool) -> bool {
         while window.has_capacity()
             && let Some(first) = self.ready.front()
@@ -38,19 +40,20 @@ impl RoundRobin {
         false
     }
 
-    /// Removes and returns the first conversation. The caller enqueues it again if it has more to send.
+    /// Removes and returns the first conversation. The caller enqueues it again if it has more to
+    /// send.
     pub(crate) fn pop(&mut self) -> Option<Arc<str>> {
         let conversation = self.ready.pop_front()?;
         self.queued.remove(&conversation);
         Some(conversation)
     }
 
-    /// Pauses the conversation until `until`. Then [`wake`](Self::wake) returns it.
+    /// Pauses the conversation until `until`, after which [`pop_due`](Self::pop_due) returns it.
     pub(crate) fn pause(&mut self, conversation: &Arc<str>, until: Instant) {
         self.paused.insert((until, Arc::clone(conversation)));
     }
 
-    /// Returns a conversation whose pause is over.
+    /// Removes and returns a paused conversation whose deadline has passed.
     pub(crate) fn pop_due(&mut self, now: Instant) -> Option<Arc<str>> {
         self.paused.first().filter(|(until, _)| *until <= now)?;
         self.paused
@@ -58,7 +61,7 @@ impl RoundRobin {
             .map(|(_, conversation)| conversation)
     }
 
-    /// When the next pause ends, if there is one.
+    /// Returns the earliest deadline of a paused conversation, if any.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.paused.first().map(|(until, _)| *until)
     }

@@ -1,4 +1,4 @@
-//! Calls with one request, outside of sessions: the loop over the servers that all services share.
+//! RPCs outside of sessions, with the retry and failover loop that all services share.
 
 use std::time::Duration;
 
@@ -14,26 +14,27 @@ use crate::error::{Error, ServerError, describe_grpc_status};
 use crate::servers::{ServerList, ServerListError};
 use crate::tls::{Trust, endpoint};
 
-/// Time-out of one call to one server.
+/// Timeout for one call to one server.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Rounds over all servers before the call fails, unless `ALL_TIMEOUT` is over earlier.
+/// Number of passes over all servers before the call fails, unless `TOTAL_TIMEOUT` elapses first.
 const ROUNDS: usize = 3;
-/// After this time no new attempt begins. An attempt that has begun keeps its own time-out.
+/// Time after which no new attempt starts. An attempt in progress keeps its own timeout.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Pause between rounds, so that a shard can elect a leader.
+/// Delay between rounds, which gives a shard time to elect a leader.
 const ROUND_DELAY: Duration = Duration::from_millis(700);
 
-/// Maximum advised delay that a call waits for by itself. A longer one is returned to the caller.
+/// Maximum retry-after delay that a call waits out automatically. A longer one is returned to the
+/// caller.
 const DELAY_MAX: Duration = Duration::from_secs(15);
-/// Maximum sum of the advised delays of one call.
+/// Maximum sum of the retry-after delays of one call.
 const TOTAL_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Why a call failed.
+/// Error from an RPC.
 #[derive(Debug, thiserror::Error)]
 pub enum RpcError {
     #[error("{0}")]
     Rejected(ServerError),
-    /// A server's address or the trusted certificates cannot be used.
+    /// A server address is invalid, or the trusted certificates cannot be loaded.
     #[error("{0}")]
     Invalid(String),
 }
@@ -43,7 +44,7 @@ impl RpcError {
         Self::Rejected(ServerError::new(Code::Unavailable, message))
     }
 
-    /// Returns the advised delay if a rate limit has rejected the call.
+    /// Returns the retry-after delay if a rate limit rejected the call.
     fn rate_limit_delay(&self) -> Option<Duration> {
         match self {
             Self::Rejected(ServerError {
@@ -55,7 +56,8 @@ impl RpcError {
         }
     }
 
-    /// Whether another server may carry out the call. TOO_MANY_REQUESTS is about the caller, so every server answers it.
+    /// Returns whether the call may succeed on another server. TOO_MANY_REQUESTS applies to the
+    /// caller, so every server would return it.
     fn should_fail_over(&self) -> bool {
         match self {
             Self::Rejected(rejection) => {
@@ -78,7 +80,7 @@ impl From<RpcError> for Error {
     }
 }
 
-/// The servers to call, and the header that authorizes the calls.
+/// Client that calls a list of servers with failover and an optional `authorization` header.
 #[derive(Clone, Debug)]
 pub struct RpcClient {
     servers: ServerList,
@@ -87,7 +89,7 @@ pub struct RpcClient {
 }
 
 impl RpcClient {
-    /// Opens no connection yet; each call opens its own.
+    /// Creates a client without connecting. Each call opens its own connection.
     pub fn new(servers: &[String]) -> Result<Self, ServerListError> {
         Ok(Self {
             servers: ServerList::new(servers)?,
@@ -100,7 +102,8 @@ impl RpcClient {
         Self { trust, ..self }
     }
 
-    /// Sends this value of the header `authorization` with each call. `None` if it is not plain text.
+    /// Sets the `authorization` header for all calls. Returns `None` if `value` is not a valid
+    /// header value.
     pub fn authorization(self, value: &str) -> Option<Self> {
         let mut value: MetadataValue<Ascii> = value.parse().ok()?;
         value.set_sensitive(true);
@@ -110,34 +113,34 @@ impl RpcClient {
         })
     }
 
-    /// The value of the header `authorization`.
+    /// Returns the value of the `authorization` header.
     pub(crate) fn authorization_header(&self) -> Option<&[u8]> {
         Some(self.authorization.as_ref()?.as_encoded_bytes())
     }
 
-    /// The servers, for [`Calls::connect`].
+    /// Returns the server list, for [`RpcClient::connect`].
     pub(crate) fn servers(&self) -> ServerList {
         self.servers.clone()
     }
 
-    /// Connects to the next of these servers, for requests of another kind.
+    /// Connects to the next of these servers, for requests other than gRPC.
     pub(crate) async fn connect(&self, servers: &mut ServerList) -> Result<Channel, RpcError> {
         let authorities = servers.load_verifier(&self.trust);
         let authorities = authorities.map_err(|error| RpcError::Invalid(error.to_string()))?;
         let server = servers.next();
         let endpoint = endpoint(&server, authorities.as_ref())
-            .map_err(|_| RpcError::Invalid(format!("{server} is not a URL")))?;
+            .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?;
         let connected = endpoint.connect_timeout(CALL_TIMEOUT).connect().await;
         connected.map_err(|error| {
             RpcError::unavailable(format!(
-                "{server} cannot be reached: {}",
+                "failed to connect to {server}: {}",
                 root_cause(&error)
             ))
         })
     }
 
-    /// Makes a call, and repeats it after the short delays that rate limits advise. `client` makes
-    /// the service's client.
+    /// Makes a call, retrying after short rate limit delays. `client` constructs the service's gRPC
+    /// client.
     pub async fn call<C, Q: Clone, A>(
         &self,
         client: impl Fn(Channel) -> C,
@@ -155,12 +158,12 @@ impl RpcClient {
                 |delay: &Duration| *delay <= DELAY_MAX && waited + *delay <= TOTAL_DELAY_MAX;
             let delay = delay.filter(is_short).ok_or(error)?;
             waited += delay;
-            // Jitter keeps a crowd from returning all at once.
+            // Jitter prevents a thundering herd.
             tokio::time::sleep(delay.mul_f64(rand::random_range(1.0..1.25))).await;
         }
     }
 
-    /// Tries the servers in turn until one answers with success or a final rejection.
+    /// Tries the servers in turn until one returns success or a final rejection.
     async fn try_servers<C, Q: Clone, A>(
         &self,
         client: &impl Fn(Channel) -> C,
@@ -171,7 +174,7 @@ impl RpcClient {
         let mut servers = self.servers.clone();
         let authorities = servers.load_verifier(&self.trust);
         let authorities = authorities.map_err(|error| RpcError::Invalid(error.to_string()))?;
-        let mut last_error = RpcError::unavailable("no server was asked");
+        let mut last_error = RpcError::unavailable("no server was tried");
         for attempt in 0..ROUNDS * servers.len() {
             if Instant::now() >= deadline {
                 break;
@@ -181,13 +184,13 @@ impl RpcClient {
             }
             let server = servers.next();
             let channel = endpoint(&server, authorities.as_ref())
-                .map_err(|_| RpcError::Invalid(format!("{server} is not a URL")))?
+                .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?
                 .connect_timeout(CALL_TIMEOUT)
                 .timeout(CALL_TIMEOUT);
             let channel = match channel.connect().await {
                 Ok(channel) => channel,
                 Err(error) => {
-                    let reason = format!("{server} cannot be reached: {}", root_cause(&error));
+                    let reason = format!("failed to connect to {server}: {}", root_cause(&error));
                     last_error = RpcError::unavailable(reason);
                     continue;
                 }
@@ -213,7 +216,8 @@ impl RpcClient {
     }
 }
 
-/// Converts a gRPC status. A status without a Roost error is not from a Roost server, so another server may succeed.
+/// Converts a gRPC status to a [`ServerError`]. A status without a Roost error did not come from a
+/// Roost server, so another server may succeed.
 pub fn status_to_error(server: &str, status: &Status) -> ServerError {
     use tonic::Code as Grpc;
     match (decode_error(status), status.code()) {
@@ -229,8 +233,8 @@ pub fn status_to_error(server: &str, status: &Status) -> ServerError {
 mod tests {
     use super::*;
 
-    /// A port for other nodes, or of another program, counts as an unreachable server: the next server is asked, and
-    /// the message names the address to check.
+    /// A peer port or another application's port counts as an unreachable server: the next server
+    /// is tried, and the error includes the address to check.
     #[test]
     fn non_roost_response_triggers_failover() {
         for status in [
@@ -244,7 +248,7 @@ mod tests {
         }
     }
 
-    /// Another server would only count the request again.
+    /// Another server would only count the request against the rate limit again.
     #[test]
     fn too_many_requests_does_not_trigger_failover() {
         for (code, should_fail_over) in [(Code::Overloaded, true), (Code::TooManyRequests, false)] {

@@ -1,4 +1,4 @@
-//! The choice of the next server, and the check of server addresses.
+//! Server selection and address validation.
 
 use std::collections::VecDeque;
 
@@ -7,21 +7,22 @@ use tonic::transport::Uri;
 
 use crate::tls::{CaLoadError, TlsVerifier, Trust};
 
-/// Maximum number of servers kept from a goodbye.
+/// Maximum number of server hints retained from a `Goodbye`.
 const HINTS_MAX: usize = 16;
 
-/// Why there is no server to connect to.
+/// Error for an invalid list of servers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServerListError {
-    #[error("name at least one server")]
+    #[error("specify at least one server")]
     Empty,
-    #[error("only some of the servers use TLS: write https:// before all of them or before none")]
+    #[error("only some servers use TLS: prefix all or none of them with https://")]
     MixedSchemes,
-    #[error("{0:?} is not the address of a server: write host:port, or https://host:port for TLS")]
+    #[error("{0:?} is not a valid server address: use host:port, or https://host:port for TLS")]
     InvalidAddress(String),
 }
 
-/// The listed servers in turn, from a random start to spread the clients. Servers named by a goodbye come first.
+/// Round-robin over the configured servers, from a random start to spread the load. Hints from a
+/// `Goodbye` come first.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerList {
     list: Vec<String>,
@@ -32,7 +33,8 @@ pub(crate) struct ServerList {
 
 impl ServerList {
     /// # Errors
-    /// When one of the addresses is invalid, or only some use TLS. Then no server is contacted.
+    /// Fails if the list is empty, an address is invalid, or only some addresses use TLS. No server
+    /// is contacted in that case.
     pub(crate) fn new(list: &[String]) -> Result<Self, ServerListError> {
         let urls = list.iter().map(|server| parse_url(server, "http"));
         let list: Vec<String> = urls.collect::<Result<_, _>>()?;
@@ -48,11 +50,12 @@ impl ServerList {
         })
     }
 
-    /// Takes the servers named by a goodbye. Invalid addresses are left out. A goodbye cannot end the use of TLS.
+    /// Sets the hints from a `Goodbye`, skipping invalid addresses. Hints cannot downgrade from
+    /// TLS.
     pub(crate) fn set_hints(&mut self, servers: &[String]) {
         let valid = servers.iter().filter_map(|server| {
             self.parse_hint(server)
-                .inspect_err(|error| tracing::warn!(%error, "a server named an invalid address"))
+                .inspect_err(|error| tracing::warn!(%error, "ignoring invalid server hint"))
                 .ok()
         });
         self.hints = valid.take(HINTS_MAX).collect();
@@ -67,7 +70,7 @@ impl ServerList {
         server
     }
 
-    /// The server that [`next`](Self::next) will return.
+    /// Returns the server that [`next`](Self::next) will return.
     pub(crate) fn peek(&self) -> String {
         let hint = self.hints.front();
         hint.unwrap_or(&self.list[self.next]).clone()
@@ -77,7 +80,7 @@ impl ServerList {
         self.list.len()
     }
 
-    /// The authorities that are needed to check the servers' certificates. `None` without TLS.
+    /// Loads the verifier for the servers' certificates. Returns `None` without TLS.
     pub(crate) fn load_verifier(&self, trust: &Trust) -> Result<Option<TlsVerifier>, CaLoadError> {
         let load = || TlsVerifier::load(trust);
         self.use_tls.then(load).transpose()
@@ -96,8 +99,8 @@ fn is_https(url: &str) -> bool {
     url.starts_with("https:")
 }
 
-/// The URL of `host:port`, `http://host:port` or `https://host:port`. Another scheme, a path or a user is rejected,
-/// because the transport would ignore it.
+/// Normalizes `host:port`, `http://host:port` or `https://host:port` to a URL. Rejects other
+/// schemes, paths and userinfo, because the transport would ignore them.
 fn parse_url(server: &str, default_scheme: &str) -> Result<String, ServerListError> {
     let invalid = || ServerListError::InvalidAddress(server.to_owned());
     let (scheme, rest) = server.split_once("://").unwrap_or((default_scheme, server));
@@ -145,8 +148,8 @@ mod tests {
         assert_eq!(mixed.err(), Some(ServerListError::MixedSchemes));
     }
 
-    /// Regression: `https://` and every other scheme were read as `http://`, so messages and the admin token were sent
-    /// unencrypted.
+    /// Regression: `https://` and all other schemes were treated as `http://`, so messages and the
+    /// admin token were sent unencrypted.
     #[test]
     fn rejects_unsupported_address_parts() {
         for (server, expected) in [

@@ -1,4 +1,5 @@
-//! The whole state of a client, changed by frames and points in time. It gives the next frame and the next time to check.
+//! The client's sans-I/O state machine. It consumes frames and the current time, and yields the
+//! next frame to send and the next deadline.
 
 use roost_api::v1::{self, client_frame, server_frame};
 use tokio::sync::watch;
@@ -18,14 +19,14 @@ use crate::read_marks::ReadMarks;
 use crate::receipts::ReceiptTracker;
 use crate::window::Window;
 
-/// What the driver must do after a frame.
+/// Action that the driver must take after a frame.
 #[derive(Debug)]
 pub(crate) enum Effect {
-    /// Nothing more.
+    /// No action.
     None,
     /// The server rejected a request that will be retried.
     Rejected(ServerError),
-    /// Something succeeded.
+    /// A request succeeded, or entries arrived.
     Progress,
     /// Report this event to the caller.
     Notify(Event),
@@ -34,11 +35,11 @@ pub(crate) enum Effect {
         missed_up_to: u64,
         receipts: Vec<Receipt>,
     },
-    /// Reconnect: this session cannot continue, for this reason.
+    /// Reconnect, because the session cannot continue for this reason.
     Reconnect(String),
-    /// Report this signal to the caller.
+    /// Report this ephemeral event to the caller.
     Ephemeral(v1::EphemeralEvent),
-    /// The server ends the session.
+    /// The server is closing the session.
     Goodbye(v1::Goodbye),
 }
 
@@ -51,15 +52,16 @@ pub(crate) struct State {
     pub(crate) receipts: ReceiptTracker,
     pub(crate) ephemeral: EphemeralQueue,
     attached: bool,
-    /// From the first session. The client of this device that started last stays attached, in whatever order clients reconnect.
+    /// Epoch of the first session. It keeps the device's most recently started client attached,
+    /// regardless of the order in which clients reconnect.
     client_epoch: Option<v1::Epoch>,
-    /// No frame was sent yet in this session. The server attaches the session at the first one, which shows that the
-    /// client has the greeting.
+    /// Whether this session has yet to send a frame. The server attaches the session on the first
+    /// one, which proves that the client received the `Welcome`.
     needs_first_frame: bool,
     clock: Option<ServerClock>,
-    /// Messages and questions in flight.
+    /// Messages and status queries in flight.
     window: Window,
-    /// Time of the last answer, or of the first message sent after everything was answered.
+    /// Time of the last response, or of the first send after nothing was in flight.
     last_response_at: Instant,
     nonce: u64,
     last_received_at: Instant,
@@ -67,7 +69,7 @@ pub(crate) struct State {
     options: Options,
 }
 
-/// The last position in a frame of entries.
+/// Returns the highest cursor in an `Entries` frame.
 fn last_cursor(frame: &v1::Entries) -> Option<Cursor> {
     let entries = frame.entries.iter().map(|entry| entry.seq);
     let skipped = frame.skipped.iter().map(|range| range.last);
@@ -109,7 +111,7 @@ impl State {
         }
     }
 
-    /// The cursor to attach with: the caller has stored everything up to it.
+    /// Returns the cursor to attach with, up to which the caller has stored all entries.
     pub(crate) fn attach_cursor(&self) -> Option<Cursor> {
         let initial = self.options.attach.and_then(|attach| attach.cursor);
         self.acks.requested().max(initial)
@@ -144,7 +146,8 @@ impl State {
         self.acks.on_connected(cursor);
     }
 
-    /// Returns to an earlier cursor, before [`connected`](Self::connected) takes the welcome.
+    /// Rolls back to an earlier cursor. Called before [`on_connected`](Self::on_connected) handles
+    /// the `Welcome`.
     pub(crate) fn rewind(&mut self, to: Cursor) -> Rewind {
         let rewind = self.inbox.rewind(to, self.attach_cursor());
         self.acks.rewind(&rewind);
@@ -243,7 +246,7 @@ impl State {
         effect
     }
 
-    /// Whether [`next`](Self::next) would find something to send.
+    /// Returns whether [`next`](Self::next) would return a frame.
     pub(crate) fn has_next(&mut self, now: Instant) -> bool {
         let committed = self.acks.committed();
         self.clock.is_some()
@@ -255,7 +258,8 @@ impl State {
                 || self.is_ping_due(now))
     }
 
-    /// The next frame to send, in this order: acknowledgements, read marks, signals, messages, questions, pings.
+    /// Returns the next frame to send, in order of priority: acks, read marks, ephemeral events,
+    /// messages, status queries, pings.
     pub(crate) fn next(&mut self, now: Instant) -> Option<client_frame::Frame> {
         let frame = self.next_frame(now, self.clock?);
         self.needs_first_frame &= frame.is_none();
@@ -302,9 +306,10 @@ impl State {
         send
     }
 
-    /// When to check again for something to send or for a time-out, if no frame arrives.
+    /// Returns the time at which to check again for frames to send or timeouts, unless a frame
+    /// arrives first.
     pub(crate) fn next_deadline(&self, now: Instant) -> Instant {
-        // What is due already and still unsent waits for an answer, not for a time.
+        // Anything overdue and still unsent is waiting for a response, not for a timer.
         let due = [
             self.pipeline.next_deadline(),
             self.acks.next_deadline(),
@@ -321,16 +326,16 @@ impl State {
             .fold(idle_deadline, Instant::min)
     }
 
-    /// The reason, if this session has timed out.
+    /// Returns the reason if this session has timed out.
     pub(crate) fn timeout_reason(&self, now: Instant) -> Option<&'static str> {
         if now >= self.last_received_at + self.options.idle_timeout {
-            return Some("the server sends nothing any more");
+            return Some("timed out waiting for a frame from the server");
         }
         (self.window.total() > 0 && now >= self.last_response_at + self.options.response_timeout)
-            .then_some("the server does not answer messages")
+            .then_some("timed out waiting for a response to a message")
     }
 
-    /// Whether closing now would lose nothing but unanswered messages.
+    /// Returns whether closing now would lose nothing but pending messages.
     pub(crate) fn is_flushed(&self) -> bool {
         !self.attached || (self.acks.is_settled() && !self.acks.has_receipts())
     }

@@ -1,5 +1,5 @@
-//! Questions for the status of open messages, waiting or in flight. Conversations take turns, and each pauses alone
-//! after a retryable rejection.
+//! Queued and in-flight status queries for tracked messages. Conversations are scheduled
+//! round-robin, and each backs off independently after a retryable rejection.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::window::Window;
 
 #[derive(Debug)]
 pub(crate) struct StatusQueries {
-    /// Conversations with a question, waiting or in flight.
+    /// Conversations with a queued or in-flight query.
     conversations: HashMap<Arc<str>, Conversation>,
     scheduler: RoundRobin,
     backoff: Backoff,
@@ -21,9 +21,9 @@ pub(crate) struct StatusQueries {
 
 #[derive(Debug)]
 struct Conversation {
-    /// Message ids. Their order does not matter.
+    /// Message ids. The order is irrelevant.
     queued: BTreeSet<String>,
-    /// Message ids, each with the watch during which its question was sent.
+    /// Message ids, each with the watch during which its query was sent.
     in_flight: HashMap<String, u64>,
     paused: bool,
     backoff: Backoff,
@@ -44,7 +44,7 @@ impl StatusQueries {
         }
     }
 
-    /// Adds a question, unless it is in flight already.
+    /// Enqueues a query, unless it is already in flight.
     pub(crate) fn push(&mut self, to: &str, id: &str) {
         let to = self.shared_key(to).unwrap_or_else(|| to.into());
         let backoff = self.backoff;
@@ -63,7 +63,7 @@ impl StatusQueries {
         }
     }
 
-    /// The answer is no longer needed. A question in flight is still answered.
+    /// Cancels a queued query. A query in flight still gets its response.
     pub(crate) fn cancel(&mut self, to: &str, id: &str) {
         if let Some(conversation) = self.conversations.get_mut(to) {
             conversation.queued.remove(id);
@@ -71,7 +71,7 @@ impl StatusQueries {
         self.remove_if_idle(to);
     }
 
-    /// Whether [`next`](Self::next) would find something.
+    /// Returns whether a query is ready for [`next`](Self::next).
     pub(crate) fn has_next(&mut self, now: Instant, window: &Window) -> bool {
         self.resume_due(now);
         let conversations = &self.conversations;
@@ -79,8 +79,9 @@ impl StatusQueries {
         self.scheduler.has_next(window, can_send)
     }
 
-    /// Recipient and id of the next question, which is sent during `watch`. While a message `is_being_sent`, its
-    /// question waits: the answer to the message would be mistaken for the answer to the question.
+    /// Returns the recipient and id of the next query, which is sent during `watch`. The query is
+    /// deferred while its message `is_being_sent`, because the two responses would be
+    /// indistinguishable.
     pub(crate) fn next(
         &mut self,
         now: Instant,
@@ -105,25 +106,26 @@ impl StatusQueries {
         None
     }
 
-    /// When the next pause ends, if there is one.
+    /// Returns the time at which the next backoff ends, if any.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.scheduler.next_deadline()
     }
 
-    /// Whether this question is in flight.
+    /// Returns whether this query is in flight.
     pub(crate) fn is_in_flight(&self, to: &str, id: &str) -> bool {
         self.conversations
             .get(to)
             .is_some_and(|conversation| conversation.in_flight.contains_key(id))
     }
 
-    /// Removes an answered question from those in flight, and returns the watch during which it was sent. The caller
-    /// must then call [`again`](Self::again) or [`progress`](Self::progress).
+    /// Removes a completed query from those in flight, and returns the watch during which it was
+    /// sent. The caller must then call [`retry`](Self::retry) or
+    /// [`reset_backoff`](Self::reset_backoff).
     pub(crate) fn take_in_flight(&mut self, to: &str, id: &str) -> Option<u64> {
         self.conversations.get_mut(to)?.in_flight.remove(id)
     }
 
-    /// Asks again after a pause of the whole conversation.
+    /// Requeues a query and backs off the whole conversation.
     pub(crate) fn retry(&mut self, to: &str, id: &str, rejection: &ServerError, now: Instant) {
         self.push(to, id);
         if let Some(to) = self.shared_key(to) {
@@ -131,7 +133,7 @@ impl StatusQueries {
         }
     }
 
-    /// The conversation gets answers, so its back-off starts anew.
+    /// Resets the conversation's backoff after a final response.
     pub(crate) fn reset_backoff(&mut self, to: &str) {
         if let Some(conversation) = self.conversations.get_mut(to) {
             conversation.backoff.reset();
@@ -139,7 +141,7 @@ impl StatusQueries {
         self.remove_if_idle(to);
     }
 
-    /// The window has room again for this recipient.
+    /// Reschedules a conversation once the window has capacity for it again.
     pub(crate) fn resume(&mut self, to: &str) {
         if let Some(to) = self.shared_key(to) {
             self.enqueue(&to);
@@ -167,7 +169,7 @@ impl StatusQueries {
         let Some(conversation) = self.conversations.get_mut(to) else {
             return;
         };
-        // One pause for a burst of rejections.
+        // Back off only once for a burst of rejections.
         if conversation.paused {
             return;
         }
@@ -180,7 +182,7 @@ impl StatusQueries {
         self.scheduler.pause(to, now + delay);
     }
 
-    /// Ends the pauses whose time is over.
+    /// Resumes conversations whose backoff has elapsed.
     fn resume_due(&mut self, now: Instant) {
         while let Some(to) = self.scheduler.pop_due(now) {
             if let Some(conversation) = self.conversations.get_mut(&to) {

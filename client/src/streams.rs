@@ -1,4 +1,4 @@
-//! What a client receives, as streams.
+//! Streams of the items that a client receives.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,8 +12,8 @@ use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
 
 use crate::message::{Event, Incoming, Receipt};
 
-/// The user's own queue, every entry once and in order. The stream ends with the client. If a client has several of
-/// these streams, each entry goes to only one of them.
+/// Stream of the user's queue, which yields every entry once and in order. It ends when the client
+/// terminates. If a client has several of these streams, each entry goes to only one of them.
 #[derive(Clone, Debug)]
 pub struct Entries(pub(crate) Arc<Mutex<mpsc::Receiver<Box<Incoming>>>>);
 
@@ -27,8 +27,9 @@ impl Stream for Entries {
     }
 }
 
-/// Signals of other people, as far as the caller reads them in time. The stream ends with the client. If a client has several of
-/// these streams, each signal goes to only one of them.
+/// Stream of other users' presence and typing events. Events are dropped if the consumer falls
+/// behind. It ends when the client terminates. If a client has several of these streams, each event
+/// goes to only one of them.
 #[derive(Clone, Debug)]
 pub struct EphemeralEvents(pub(crate) Arc<Mutex<mpsc::Receiver<Box<EphemeralEvent>>>>);
 
@@ -42,16 +43,17 @@ impl Stream for EphemeralEvents {
     }
 }
 
-/// The consumer was too slow, and this many items are missing from its stream. Ask for the status of open messages.
+/// Error yielded when the consumer fell behind, with the number of dropped items. Query the status
+/// of unresolved messages to catch up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} items were dropped because they were not read in time")]
+#[error("{0} items were dropped because the consumer fell behind")]
 pub struct Lagged(pub u64);
 
-/// Receipts since the stream was created. The stream ends with the client.
+/// Stream of the receipts that arrive after its creation. It ends when the client terminates.
 #[derive(Debug)]
 pub struct Receipts(pub(crate) BroadcastStream<Receipt>);
 
-/// Events of the session since the stream was created. The stream ends with the client.
+/// Stream of the session events that occur after its creation. It ends when the client terminates.
 #[derive(Debug)]
 pub struct Events(pub(crate) BroadcastStream<Event>);
 

@@ -1,4 +1,4 @@
-//! Small pictures that travel in the message itself. They are encoded anew, so position and camera data do not travel along.
+//! Thumbnails embedded in messages. They are re-encoded, which strips GPS and camera metadata.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -7,16 +7,17 @@ use image::codecs::jpeg::JpegEncoder;
 use image::imageops::{self, FilterType};
 use image::{DynamicImage, ImageDecoder as _, ImageError, ImageReader, Limits, Rgb, RgbImage};
 
-/// The longer side of a preview, in pixels.
+/// Maximum length of a thumbnail's longer side, in pixels.
 const PIXELS_MAX: u32 = 256;
 const QUALITY: u8 = 60;
-/// Width and height of a placeholder.
+/// Width and height of a placeholder, in pixels.
 const PLACEHOLDER_PIXELS: u32 = 32;
-/// A picture with more on one side, or that needs more memory, gets no preview.
+/// Limits on the source image: pixels per side, and bytes of decoder memory. Larger images get no
+/// thumbnail.
 const SIDE_MAX: u32 = 30_000;
 const MEMORY_MAX: u64 = 512 << 20;
 
-/// The media type that a file's name says.
+/// Guesses the media type from the file extension.
 pub(crate) fn media_type(path: &Path) -> &'static str {
     let guess = mime_guess::from_path(path).first_raw();
     let is_amr = || {
@@ -25,22 +26,22 @@ pub(crate) fn media_type(path: &Path) -> &'static str {
     };
     match guess {
         Some(guess) => guess,
-        // Voice memos of older phones.
+        // Voice memos from older phones.
         None if is_amr() => "audio/amr",
         None => "application/octet-stream",
     }
 }
 
-/// A small picture of a large one.
+/// A JPEG thumbnail and the dimensions of its source image.
 #[derive(Default)]
 pub(crate) struct Thumbnail {
     pub(crate) jpeg: Vec<u8>,
-    /// The size of the large picture when it is upright, in pixels.
+    /// Dimensions of the source image after applying its orientation, in pixels.
     pub(crate) width: u32,
     pub(crate) height: u32,
 }
 
-/// The preview is empty if the file is no picture that can be read.
+/// Generates a thumbnail. It is empty if the file is not a decodable image.
 pub(crate) async fn generate(path: &Path) -> Thumbnail {
     let path = path.to_owned();
     let result = tokio::task::spawn_blocking(move || generate_blocking(&path)).await;
@@ -55,7 +56,7 @@ fn generate_blocking(path: &Path) -> Result<Thumbnail, ImageError> {
     limits.max_alloc = Some(MEMORY_MAX);
     reader.limits(limits.clone());
     let mut decoder = reader.into_decoder()?;
-    // Decoders do not count the picture itself.
+    // Decoders do not count the output buffer toward the limit.
     limits.reserve(decoder.total_bytes())?;
     let orientation = decoder.orientation()?;
     let mut source = DynamicImage::from_decoder(decoder)?;
@@ -73,10 +74,10 @@ fn encode(pixels: &RgbImage) -> Result<Vec<u8>, ImageError> {
     Ok(buffer.into_inner())
 }
 
-/// What apps show for a film, or a picture that cannot be decoded here, until they have the whole: four blurred colours. They follow from
-/// the file's SHA-256, so that it always looks the same.
+/// Generates four blurred colors, which apps show until they have downloaded a video or an image
+/// that cannot be decoded here. The colors are derived from the file's SHA-256, so they are stable.
 pub(crate) fn placeholder(digest: &[u8]) -> Vec<u8> {
-    // Neither black nor white.
+    // Avoid black and white.
     let color = |index: usize| digest.get(index).map_or(128, |byte| 64 + byte / 2);
     let corners = RgbImage::from_fn(2, 2, |x, y| {
         let first = 3 * (2 * y + x) as usize;
@@ -107,8 +108,8 @@ mod tests {
         }
     }
 
-    /// Goal: a preview is upright, and does not say where the photograph was taken. Method: a photograph that the camera has stored on its
-    /// side, with the place.
+    /// A thumbnail is upright and does not reveal where the photo was taken. The test photo is
+    /// stored rotated and has GPS metadata.
     #[tokio::test]
     async fn applies_orientation_and_strips_exif() {
         let path = concat!(
@@ -125,7 +126,8 @@ mod tests {
         assert_eq!((thumbnail.width(), thumbnail.height()), (256, 171));
     }
 
-    /// Goal: a small file cannot take all memory. Method: a PNG of 57 bytes that announces 30,000 times 30,000 pixels, 7.2 GB.
+    /// A small file cannot exhaust memory. The input is a 57-byte PNG that declares 30,000 by
+    /// 30,000 pixels (7.2 GB).
     #[test]
     fn rejects_decompression_bomb() {
         let bomb =

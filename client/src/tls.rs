@@ -1,4 +1,5 @@
-//! Connections to `https://` servers. A server's certificate must come from an authority that the client trusts.
+//! TLS connections to `https://` servers. A server's certificate must be issued by a CA that the
+//! client trusts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,27 +16,29 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, InvalidMessage, RootCertStore, SignatureScheme};
 use tonic::transport::{ClientTlsConfig, Endpoint};
 
-/// Time-out of a TLS handshake.
+/// Timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Servers of which [`Authorities`] keeps the TLS sessions. Beyond it all are forgotten.
+/// Maximum number of servers for which [`TlsVerifier`] caches TLS sessions. At the limit, the cache
+/// is cleared.
 const SERVERS_MAX: usize = 64;
 
-/// Why a client has no certificate authorities to trust.
+/// Error from loading the trusted certificate authorities.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CaLoadError {
-    #[error("no certificate authorities in {}: {reason}", path.display())]
+    #[error("failed to load certificate authorities from {}: {reason}", path.display())]
     File { path: PathBuf, reason: String },
     #[error(
-        "this system has no list of certificate authorities: install ca-certificates, or name a file with an authority"
+        "no system certificate authorities found: install ca-certificates, or specify a CA file"
     )]
     System,
 }
 
-/// The cryptography of encrypted connections: rustls with ring.
+/// Returns the crypto provider for TLS connections: rustls with ring.
 ///
-/// Keys are exchanged over X25519 or P-256. rustls prefers P-384 wherever both ends can, but ring takes ten times as long for that, and few
-/// clients begin with it, so that they would need another round trip.
+/// Key exchange uses X25519 or P-256. rustls prefers P-384 if both sides support it, but ring is
+/// ten times slower at it, and few clients send a P-384 key share first, so most would need an
+/// extra round trip.
 #[allow(
     deprecated,
     reason = "ring has no post-quantum algorithms yet; see docs/decisions/dependencies.md"
@@ -48,24 +51,25 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// The `https://` servers that a client trusts.
+/// Trust policy for the certificates of `https://` servers.
 #[derive(Clone, Debug, Default)]
 pub enum Trust {
-    /// Those with a certificate of the operating system's authorities.
+    /// Trusts certificates issued by the operating system's certificate authorities.
     #[default]
     System,
-    /// Those with a certificate of an authority in this PEM file, and those whose own certificate is in it, whatever its names
-    /// and dates. So a command on a node's host can use the node's own certificate file.
+    /// Trusts certificates issued by a CA in this PEM file. Also trusts any certificate that is
+    /// itself in the file, regardless of its names and validity period, so that a command on a
+    /// node's host can use the node's own certificate file.
     File(PathBuf),
-    /// Those that a program accepts by its own rules.
+    /// Delegates to a custom certificate verifier.
     Verifier(Arc<dyn ServerCertVerifier>),
 }
 
-/// The check of servers' certificates. Cheap to clone.
+/// Verifier of server certificates, with a cache of endpoints. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct TlsVerifier {
     verifier: Arc<dyn ServerCertVerifier>,
-    /// The endpoint of each server. It keeps the server's tickets, with which the next connection costs less.
+    /// Endpoint of each server. It holds the TLS session tickets, which make reconnects cheaper.
     endpoints: Arc<Mutex<BTreeMap<String, Endpoint>>>,
 }
 
@@ -79,11 +83,13 @@ impl From<Arc<dyn ServerCertVerifier>> for TlsVerifier {
 }
 
 impl TlsVerifier {
-    /// Reads the authorities that are trusted.
+    /// Loads the trusted certificate authorities.
     pub(crate) fn load(trust: &Trust) -> Result<Self, CaLoadError> {
-        // tonic takes the process's default. If the program has set one, it stays.
+        // tonic uses the process-wide default provider. One that the application has already
+        // installed is kept.
         drop(Arc::unwrap_or_clone(crypto_provider()).install_default());
-        // Shared, because a program may have thousands of clients, and the system's list takes about 100 kB.
+        // Shared, because a process may have thousands of clients and the system trust store takes
+        // about 100 kB.
         static SYSTEM: LazyLock<Option<TlsVerifier>> = LazyLock::new(|| {
             let certificates = rustls_native_certs::load_native_certs().certs;
             TlsVerifier::new(certificates)
@@ -101,7 +107,7 @@ impl TlsVerifier {
             CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
         let certificates = certificates.map_err(|error| failed(error.to_string()))?;
         let ca_verifier = Self::new(certificates.clone())
-            .ok_or_else(|| failed("there is no valid certificate".to_owned()))?;
+            .ok_or_else(|| failed("the file contains no valid certificate".to_owned()))?;
         let pinned: Arc<dyn ServerCertVerifier> = Arc::new(PinnedVerifier {
             certificates,
             fallback: ca_verifier.verifier,
@@ -109,7 +115,7 @@ impl TlsVerifier {
         Ok(pinned.into())
     }
 
-    /// `None` if no certificate is valid.
+    /// Returns `None` if no certificate is valid.
     fn new(certificates: Vec<CertificateDer<'static>>) -> Option<Self> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates);
@@ -120,7 +126,7 @@ impl TlsVerifier {
     }
 }
 
-/// The check for a file: see [`Trust::File`].
+/// Verifier that implements [`Trust::File`].
 #[derive(Debug)]
 struct PinnedVerifier {
     certificates: Vec<CertificateDer<'static>>,
@@ -168,7 +174,7 @@ impl ServerCertVerifier for PinnedVerifier {
     }
 }
 
-/// The endpoint of a server's URL. Without `authorities` only `http://` servers can be reached.
+/// Returns the endpoint for a server URL. Without `tls`, only `http://` servers are reachable.
 pub(crate) fn endpoint(
     server: &str,
     tls: Option<&TlsVerifier>,
@@ -192,7 +198,7 @@ pub(crate) fn endpoint(
     Ok(endpoint)
 }
 
-/// Whether a handshake failed because the server does not use TLS.
+/// Returns whether a handshake failed because the server does not use TLS.
 pub(crate) fn is_plaintext_server(error: &(dyn std::error::Error + 'static)) -> bool {
     let error = error
         .downcast_ref::<io::Error>()

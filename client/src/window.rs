@@ -1,7 +1,8 @@
-//! Messages in flight, limited by the server's greeting: in total, and per recipient.
+//! Flow control for messages in flight, with the total and per-recipient limits from the server's
+//! `Welcome`.
 //!
-//! Because of the limit per recipient, a conversation that gets no answers (its shard has no majority) cannot use up
-//! the whole window.
+//! The per-recipient limit keeps a conversation that gets no responses (because its shard has no
+//! quorum) from exhausting the window.
 
 use std::collections::HashMap;
 
@@ -14,7 +15,7 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Room for one message, until the greeting gives the limits.
+    /// Creates a window of one message, which applies until the `Welcome` sets the limits.
     pub(crate) fn new() -> Self {
         Self {
             max: 1,
@@ -24,7 +25,8 @@ impl Window {
         }
     }
 
-    /// Sets the limits from the greeting. 0 for `conversation_max` means no separate limit per conversation.
+    /// Sets the limits from the `Welcome`. A `conversation_max` of 0 means no per-conversation
+    /// limit.
     pub(crate) fn set_limits(&mut self, max: u32, conversation_max: u32) {
         self.max = (max as usize).max(1);
         self.conversation_max = match conversation_max as usize {
@@ -67,7 +69,7 @@ impl Window {
         }
     }
 
-    /// The connection has ended: nothing in flight will be answered.
+    /// Resets the window after a disconnect, since nothing in flight will get a response.
     pub(crate) fn clear(&mut self) {
         self.total = 0;
         self.conversations.clear();

@@ -1,4 +1,4 @@
-//! What clients send after their connection is open.
+//! Fuzz targets for data that clients send on an established connection.
 
 use axum::body::Body;
 use bytes::{BufMut as _, Bytes};
@@ -19,9 +19,9 @@ use tonic::{Code, Status};
 
 use crate::{assert_round_trip, block_on};
 
-/// The limit for a frame in bytes. The node's limit is larger, and would never be reached here.
+/// Maximum frame size. The node's limit is larger and would never be reached here.
 const FRAME_BYTES_MAX: usize = 1024;
-/// Bytes of gRPC's header of a message: whether it is compressed, and its length.
+/// Size of the gRPC message header: the compression flag and the length.
 const HEADER_BYTES: usize = 5;
 
 pub(crate) fn frames(input: &[u8]) {
@@ -33,7 +33,7 @@ pub(crate) fn frames(input: &[u8]) {
         while let Ok(Some(frame)) = frames.message().await {
             let (header, message) = rest.split_at(HEADER_BYTES);
             let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
-            assert!(length <= FRAME_BYTES_MAX, "a frame above the limit");
+            assert!(length <= FRAME_BYTES_MAX, "an oversized frame was accepted");
             let (message, next) = message.split_at(length);
             assert_eq!(ClientFrame::decode(message).as_ref(), Ok(&frame));
             assert_round_trip::<ClientFrame>(message);
@@ -90,7 +90,7 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
     framed.into_iter().chain([session]).collect()
 }
 
-/// A message with gRPC's header.
+/// Encodes a message with its gRPC header.
 fn encode_frame(message: &ClientFrame) -> Vec<u8> {
     let mut bytes = vec![0];
     bytes.put_u32(u32::try_from(message.encoded_len()).expect("seeds are short"));
@@ -109,7 +109,7 @@ pub(crate) fn requests(input: &[u8]) {
 }
 
 pub(crate) fn requests_seeds() -> Vec<Vec<u8>> {
-    // All of these requests begin with texts, and have few other fields.
+    // All of these requests start with string fields and have few others.
     let add_device = admin::AddDeviceRequest {
         user: "+4915100000001".to_owned(),
         name: "phone".to_owned(),
@@ -176,7 +176,10 @@ pub(crate) fn names(input: &[u8]) {
     };
     if let Ok(user) = UserId::parse(text) {
         assert_eq!(user.as_str(), text);
-        assert!(validate_message_id(text).is_ok(), "a user id holds no NUL");
+        assert!(
+            validate_message_id(text).is_ok(),
+            "a user id contains no NUL"
+        );
     }
     assert!(validate_device_name(text).is_err() || !text.contains('/'));
     if let Some(user) = phone::parse(text, None) {

@@ -1,4 +1,5 @@
-//! The first bytes of a connection. They may begin a TLS handshake or HTTP/2, or neither.
+//! Fuzz target for the first bytes of a connection, which may start a TLS handshake, HTTP/2, or
+//! neither.
 
 use std::cell::OnceCell;
 use std::net::SocketAddr;
@@ -17,28 +18,31 @@ use tonic::service::Routes;
 
 use crate::block_on;
 
-/// A connection that is still open after this time hangs.
+/// Time after which a connection that is still open counts as hung.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 thread_local! {
-    /// The ports without and with TLS.
+    /// The plaintext and TLS ports.
     static PORTS: OnceCell<[SocketAddr; 2]> = const { OnceCell::new() };
 }
 
-/// Sends the input to both ports and closes the sending side. The node must close the connection, too.
+/// Sends the input to both ports and shuts down the write side. The node must then close the
+/// connection.
 pub(crate) fn read(input: &[u8]) {
     let ports = PORTS.with(|ports| *ports.get_or_init(|| block_on(serve())));
     block_on(async {
         for port in ports {
             let exchange = async {
-                let mut stream = TcpStream::connect(port).await.expect("the port listens");
-                // The node may close the connection at any byte.
+                let mut stream = TcpStream::connect(port)
+                    .await
+                    .expect("the port is listening");
+                // The node may close the connection at any point.
                 let _ = stream.write_all(input).await;
                 let _ = stream.shutdown().await;
                 let _ = stream.read_to_end(&mut Vec::new()).await;
             };
             let closed = tokio::time::timeout(CLOSE_TIMEOUT, exchange).await;
-            assert!(closed.is_ok(), "the connection stays open");
+            assert!(closed.is_ok(), "the connection was not closed");
         }
     });
 }
@@ -76,7 +80,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// HTTP/2 (RFC 9113): the preface, settings, and a request in HPACK's static table: GET, http and the path /.
+/// Builds an HTTP/2 (RFC 9113) preface, settings, and a request from HPACK's static table: GET,
+/// http and the path /.
 fn http2() -> Vec<u8> {
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     bytes.extend([0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 100]);
@@ -84,9 +89,9 @@ fn http2() -> Vec<u8> {
     bytes
 }
 
-/// A ClientHello of TLS 1.3 (RFC 8446, section 4.1.2).
+/// Builds a TLS 1.3 ClientHello (RFC 8446, section 4.1.2).
 fn client_hello() -> Vec<u8> {
-    /// A list after its length, which has `length_bytes`.
+    /// Prefixes `content` with its length, encoded in `length_bytes` bytes.
     fn length_prefixed(length_bytes: usize, content: &[u8]) -> Vec<u8> {
         let length = (content.len() as u32).to_be_bytes();
         [&length[4 - length_bytes..], content].concat()

@@ -1,4 +1,5 @@
-//! Files that the node and the client library read. Each input becomes the content of a file.
+//! Fuzz targets for files that the node and the client library read. Each input is written to a
+//! file.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,12 +12,12 @@ thread_local! {
     static DIRECTORY: TempDir = tempfile::tempdir().expect("a directory");
 }
 
-/// A file with this content, in a directory of this thread.
+/// Writes a file in this thread's temporary directory, and returns its path.
 fn write_file(name: &str, content: &[u8]) -> PathBuf {
     let path = DIRECTORY.with(|directory| directory.path().join(name));
     let directory = path.parent().expect("it is in a directory");
-    fs::create_dir_all(directory).expect("the directory can be written");
-    fs::write(&path, content).expect("the directory can be written");
+    fs::create_dir_all(directory).expect("failed to create the directory");
+    fs::write(&path, content).expect("failed to write the file");
     path
 }
 
@@ -39,11 +40,14 @@ pub(crate) fn config_seeds() -> Vec<Vec<u8>> {
 pub(crate) fn credentials(input: &[u8]) {
     let load = |content: &[u8]| {
         let path = write_file("bob/phone.json", content);
-        let directory = path.ancestors().nth(2).expect("it is two levels down");
+        let directory = path
+            .ancestors()
+            .nth(2)
+            .expect("the file is two levels deep");
         Credentials::load(directory, "bob", Some("phone"))
     };
     if let Ok(credentials) = load(input) {
-        let text = serde_json::to_vec(&credentials).expect("it has only texts and a number");
+        let text = serde_json::to_vec(&credentials).expect("credentials always serialize");
         assert!(load(&text).is_ok_and(|reloaded| reloaded == credentials));
     }
 }
@@ -55,17 +59,17 @@ pub(crate) fn credentials_seeds() -> Vec<Vec<u8>> {
         device_name: "phone".to_owned(),
         key: vec![7; 32].into(),
     };
-    vec![serde_json::to_vec(&credentials).expect("it has only texts and a number")]
+    vec![serde_json::to_vec(&credentials).expect("credentials always serialize")]
 }
 
-/// The input is a write-ahead log and a manifest.
+/// Uses the input as both a write-ahead log and a manifest.
 pub(crate) fn log_headers(input: &[u8]) {
     let files = ["db/000001.log", "db/MANIFEST-000002"].map(|name| write_file(name, input));
     let directory = files[0].parent().expect("it is in a directory");
     roost_cluster::rocks::fuzzing::log_headers(directory)
-        .expect("the files can be read and written");
+        .expect("the files are readable and writable");
     for path in &files {
-        let content = fs::read(path).expect("it was written above");
+        let content = fs::read(path).expect("the file was written above");
         assert!(content == input, "{} has changed", path.display());
     }
 }

@@ -1,10 +1,11 @@
-//! Fuzz tests of everything that reads bytes from a client, another node or a disk.
+//! Fuzz tests for everything that parses bytes from a client, a peer or a disk.
 //!
-//! [`ALL`] lists the targets. Each must take any bytes without a panic, and checks what must hold for them: for example, that a
-//! value stays the same when it is encoded and decoded again. The tests of this package play the seeds and random changes of
-//! them, always the same. `cargo xtask fuzz` lets libFuzzer search for inputs that reach new code.
+//! [`ALL`] lists the targets. Each must accept arbitrary bytes without panicking, and checks
+//! invariants, such as that a value survives an encode/decode round trip. This package's tests run
+//! the seeds and deterministic mutations of them. `cargo xtask fuzz` runs coverage-guided fuzzing
+//! with libFuzzer.
 //!
-//! An input that has found a bug becomes a test beside the decoder, or a seed here.
+//! An input that finds a bug becomes a regression test next to the decoder, or a seed here.
 
 mod clients;
 mod connection;
@@ -19,18 +20,18 @@ use std::cell::OnceCell;
 
 use tokio::runtime::{Builder, Runtime};
 
-/// One decoder, or several that read the same bytes.
+/// A fuzz target: one decoder, or several that parse the same bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// The name for `cargo xtask fuzz`.
+    /// Name to pass to `cargo xtask fuzz`.
     pub name: &'static str,
-    /// Reads any bytes. A panic is a bug.
+    /// Parses arbitrary bytes. A panic is a bug.
     pub read: fn(&[u8]),
-    /// Valid inputs, made by the program itself.
+    /// Generates valid inputs for the seed corpus.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
-/// Lists the targets. Each has a test that plays this number of inputs.
+/// Declares the targets. Each gets a test that runs the given number of inputs.
 macro_rules! targets {
     ($($(#[$doc:meta])* $name:ident: $read:path, $seeds:path, $inputs:literal;)*) => {
         /// All targets.
@@ -56,39 +57,39 @@ macro_rules! targets {
 targets! {
     // From clients.
 
-    /// The first bytes of a connection, at a port with TLS and at one without.
+    /// The first bytes of a connection, on a TLS port and a plaintext port.
     connection: connection::read, connection::seeds, 1_000;
-    /// The frames of a session: gRPC's framing with its limit, and protobuf.
+    /// Session frames: gRPC framing with its size limit, and protobuf.
     client_frames: clients::frames, clients::frames_seeds, 20_000;
-    /// The requests of the accounts and administration APIs.
+    /// Requests of the accounts and admin APIs.
     requests: clients::requests, clients::requests_seeds, 20_000;
-    /// The error in a gRPC status, which clients and nodes read.
+    /// Error details in a gRPC status, which clients and nodes parse.
     status: clients::status, clients::status_seeds, 20_000;
-    /// The header `authorization`.
+    /// The `authorization` header.
     authorization: clients::authorization, clients::authorization_seeds, 20_000;
     /// User ids, device names and phone numbers.
     names: clients::names, clients::names_seeds, 2_000;
-    /// Streams of XMPP, and what becomes of their messages.
+    /// XMPP streams, and the conversion of their messages.
     xmpp: roost_xmpp::fuzzing::xmpp_stream, roost_xmpp::fuzzing::xmpp_streams, 20_000;
 
-    // From other nodes.
+    // From peers.
 
-    /// The frames of a link, at both ends.
+    /// Peer link frames, at both ends.
     peer_frames: peers::frames, peers::frames_seeds, 5_000;
-    /// Raft's requests and answers, and the chunks of a snapshot.
+    /// Raft requests and responses, and snapshot chunks.
     raft_messages: roost_cluster::raft::fuzzing::raft_message, roost_cluster::raft::fuzzing::raft_messages, 20_000;
 
-    // From the disk.
+    // From disk.
 
-    /// Raft's log entries, votes and progress.
+    /// Raft log entries, votes and progress.
     raft_values: roost_cluster::raft::fuzzing::raft_value, roost_cluster::raft::fuzzing::raft_values, 20_000;
-    /// The keys of all rows.
+    /// Row keys.
     keys: rows::keys, rows::keys_seeds, 20_000;
-    /// The values of all rows, and their checksums.
+    /// Row values and their checksums.
     values: rows::values, rows::values_seeds, 20_000;
     /// Commands from the log, applied to a user shard and to the meta shard.
     commands: state::apply, state::seeds, 500;
-    /// The headers in RocksDB's log files, which are checked before the store is opened.
+    /// Record headers in RocksDB's log files, which are checked before the store is opened.
     log_headers: files::log_headers, files::log_headers_seeds, 2_000;
     /// Config files.
     config: files::config, files::config_seeds, 1_000;
@@ -100,22 +101,26 @@ thread_local! {
     static RUNTIME: OnceCell<Runtime> = const { OnceCell::new() };
 }
 
-/// Runs a future in the runtime of this thread. Its tasks run in this thread, too, so that [`mutator`] notices their panics.
+/// Runs a future on this thread's runtime. Spawned tasks run on this thread too, so that
+/// [`mutator`] detects their panics.
 fn block_on<F: Future>(future: F) -> F::Output {
     let runtime = || {
         let mut builder = Builder::new_current_thread();
-        builder.enable_all().build().expect("a runtime can start")
+        builder
+            .enable_all()
+            .build()
+            .expect("failed to start the runtime")
     };
     RUNTIME.with(|cell| cell.get_or_init(runtime).block_on(future))
 }
 
-/// Decodes bytes as a message of protobuf.
+/// Decodes bytes as a protobuf message and, if that succeeds, checks that it round-trips.
 ///
 /// # Panics
-/// When the message changes if it is encoded and decoded again.
+/// Panics if the message changes when it is encoded and decoded again.
 fn assert_round_trip<M: prost::Message + Default + PartialEq>(bytes: &[u8]) {
     if let Ok(message) = M::decode(bytes) {
-        let decoded = M::decode(&message.encode_to_vec()[..]).expect("it was just encoded");
-        assert!(decoded == message, "the message changes");
+        let decoded = M::decode(&message.encode_to_vec()[..]).expect("an encoded message decodes");
+        assert!(decoded == message, "the message changed in a round trip");
     }
 }

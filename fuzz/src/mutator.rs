@@ -1,4 +1,4 @@
-//! Plays seeds and random changes of them, the same ones for each `PROPTEST_RNG_SEED`. It needs
+//! Runs seeds and random mutations of them, deterministically for each `PROPTEST_RNG_SEED`. Needs
 //! no special build.
 
 use std::cell::Cell;
@@ -8,19 +8,19 @@ use std::sync::Once;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
-/// The longest input in bytes.
+/// Maximum input size.
 const INPUT_BYTES_MAX: usize = 4096;
-/// Bytes at which decoders change their mind: ends of ranges, of lengths and of varints.
+/// Byte values on which decoders tend to branch: boundaries of ranges, lengths and varints.
 const BOUNDARY_BYTES: [u8; 8] = [0, 1, 0x0a, 0x12, 0x7f, 0x80, 0xfe, 0xff];
 
 thread_local! {
     static PANICS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Lets a target read each seed, and then `inputs` changed ones.
+/// Runs a target on each seed, and then on `inputs` mutated seeds.
 ///
 /// # Panics
-/// When the target panics, also in a task. The input is printed before.
+/// Panics if the target or one of its tasks panics. The message includes the input.
 pub(crate) fn play(name: &str, read: fn(&[u8]), seeds: &[Vec<u8>], inputs: u32) {
     install_panic_counter();
     assert!(!seeds.is_empty(), "{name} has no seeds");
@@ -47,8 +47,8 @@ fn pick<'s>(seeds: &'s [Vec<u8>], rng: &mut SmallRng) -> &'s Vec<u8> {
     &seeds[rng.random_range(0..seeds.len())]
 }
 
-/// A panic in a task reaches only the task's handle, so it is counted by a hook. The runtime of a target runs all tasks in the
-/// thread of the test.
+/// A panic in a task reaches only its join handle, so a hook counts panics. A target's runtime runs
+/// all tasks on the test's thread.
 fn install_panic_counter() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -65,12 +65,12 @@ fn run_input(name: &str, read: fn(&[u8]), input: &[u8]) {
     let panics = PANICS.with(Cell::take);
     assert!(
         !panicked && panics == 0,
-        "{name} panics at this input: b\"{}\"",
+        "{name} panicked on this input: b\"{}\"",
         input.escape_ascii()
     );
 }
 
-/// Changes an input in one place.
+/// Applies one random mutation to the input.
 fn mutate(input: &mut Vec<u8>, other: &[u8], rng: &mut SmallRng) {
     let start = rng.random_range(0..=input.len());
     let end = rng.random_range(start..=input.len().min(start + 16));

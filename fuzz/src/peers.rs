@@ -1,4 +1,4 @@
-//! What other nodes send over their links.
+//! Fuzz target for frames that peers send over their links.
 
 use std::sync::Arc;
 
@@ -81,7 +81,7 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Answers each call with an empty response.
+/// Returns an empty response to every call.
 struct NoopService;
 
 impl Service for NoopService {

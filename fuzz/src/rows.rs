@@ -1,4 +1,4 @@
-//! The rows of the store: keys, and values with their checksums.
+//! Fuzz targets for store rows: keys, and values with their checksums.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -15,7 +15,7 @@ use crate::assert_round_trip;
 
 const COLUMNS: [Column; 3] = [Column::Node, Column::Log, Column::State];
 
-/// The first byte chooses the column.
+/// The first byte selects the column.
 pub(crate) fn keys(input: &[u8]) {
     let Some((column, key)) = input.split_first() else {
         return;
@@ -64,7 +64,7 @@ pub(crate) fn keys_seeds() -> Vec<Vec<u8>> {
 /// The first eight bytes are the key.
 pub(crate) fn values(input: &[u8]) {
     let (key, payload) = input.split_at(input.len().min(8));
-    // Whatever bytes are on the disk.
+    // Arbitrary bytes from disk must not cause a panic.
     let _ = value::decode_raw("value", key, Bytes::copy_from_slice(payload));
 
     let sealed = value::encode_raw(key, payload);
@@ -74,7 +74,7 @@ pub(crate) fn values(input: &[u8]) {
     let bit = input.len() * 5 % (corrupt.len() * 8);
     corrupt[bit / 8] ^= 1 << (bit % 8);
     let rejected = value::decode_raw("value", key, corrupt.into());
-    assert!(rejected.is_err(), "a damaged value is accepted");
+    assert!(rejected.is_err(), "a corrupt value was accepted");
 
     assert_round_trip::<Applied>(payload);
     assert_round_trip::<ClusterState>(payload);

@@ -1,7 +1,8 @@
-//! Commands of all kinds, with few users, applied to the state machines.
+//! Fuzz target that applies commands of all kinds, among a few users, to the state machines.
 //!
-//! The commands are applied in two ways: in batches, with decoded rows kept in memory as on a node; and one by one, each twice,
-//! because a proposal with an unknown outcome is proposed again. Both must give the same state.
+//! The commands are applied in two ways: in batches with the row cache, as on a node; and
+//! individually, twice each, because a proposal with an unknown outcome is retried. Both must
+//! produce the same state.
 
 use roost_base::types::ReplicaId;
 use roost_proto::storage::command::Command as Kind;
@@ -19,7 +20,8 @@ const HOME: Home = Home {
     replica: ReplicaId(7),
     generation: 1,
 };
-/// Bound for one input. An account's first commands may be the ones that matter, so there is room for dozens.
+/// Maximum number of commands per input. An account's first commands may be the significant ones,
+/// so it allows for dozens.
 const COMMANDS_MAX: usize = 64;
 const BATCH_MAX: usize = 4;
 
@@ -32,7 +34,7 @@ pub(crate) fn apply(input: &[u8]) {
     check(&MetaShard, &batches);
 }
 
-/// Random bytes are commands, too.
+/// Returns pseudorandom seeds, since any bytes decode to commands.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mixed = |seed: u32| {
         let bytes =
@@ -46,10 +48,10 @@ fn check(machine: &impl Machine, batches: &[Batch]) {
     let (store, mut cache) = (MemoryStore::new(), RowCache::default());
     for batch in batches {
         let mut txn = Txn::with_cache(&store, HOME, cache);
-        let applied = machine.apply(&mut txn, batch).expect("the store is whole");
+        let applied = machine.apply(&mut txn, batch).expect("the store is intact");
         assert_eq!(applied.outcomes.len(), batch.commands.len());
         let (writes, rows) = txn.finish();
-        store.write(Writes(writes)).expect("the store is whole");
+        store.write(Writes(writes)).expect("the store is intact");
         cache = rows;
     }
     let unbatched = MemoryStore::new();
@@ -61,7 +63,7 @@ fn check(machine: &impl Machine, batches: &[Batch]) {
                 assert_eq!(
                     digest(&unbatched),
                     first_digest,
-                    "a retry changes the state: {command:?}"
+                    "a retry changed the state: {command:?}"
                 );
             }
         }
@@ -69,17 +71,18 @@ fn check(machine: &impl Machine, batches: &[Batch]) {
     assert_eq!(
         digest(&store),
         digest(&unbatched),
-        "batches change the state"
+        "batching changed the state"
     );
 }
 
 fn digest(store: &MemoryStore) -> u128 {
     let digest = Reader::new(store, HOME).digest();
-    digest.expect("the store is whole")
+    digest.expect("the store is intact")
 }
 
-/// Applies a command. Returns true if another command of this kind would continue its work: then a second time is no retry. A message
-/// with a retryable rejection may be accepted the second time, and a question to see when somebody is online is asked again.
+/// Applies a command. Returns true if applying it again would not be a pure retry: the command has
+/// more work to do, a message with a retryable rejection may be accepted the second time, or a
+/// presence subscription request is sent again.
 fn apply_one(
     machine: &impl Machine,
     store: &MemoryStore,
@@ -93,9 +96,9 @@ fn apply_one(
     let mut txn = Txn::new(store, HOME);
     let applied = machine
         .apply(&mut txn, &single)
-        .expect("the store is whole");
+        .expect("the store is intact");
     let written = store.write(Writes(txn.into_ops()));
-    written.expect("the store is whole");
+    written.expect("the store is intact");
     let mut outcomes = applied.outcomes.into_iter();
     match outcomes.next().and_then(|outcome| outcome.outcome) {
         Some(outcome::Outcome::Done(done)) => {

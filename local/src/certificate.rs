@@ -1,33 +1,34 @@
-//! Certificates for clients, made by OpenSSL, so that a node proves itself to files that Roost has not written.
+//! Server certificates for client connections. OpenSSL generates them, so that nodes are tested
+//! with files that Roost did not write.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::Error;
 
-/// A certificate and its key, as files.
+/// Paths of a certificate and its key.
 #[derive(Clone, Debug)]
 pub struct Certificate {
-    /// The certificate. It is its own authority.
+    /// The self-signed certificate.
     pub certificate: PathBuf,
-    /// The secret key.
+    /// The private key.
     pub key: PathBuf,
 }
 
 impl Certificate {
-    /// Makes a certificate for the loopback address and `localhost` that is valid for this many days. It replaces an older one in
-    /// the same directory.
+    /// Generates a certificate for the loopback address and `localhost`, valid for `days` days.
+    /// Overwrites an existing one in the same directory.
     ///
     /// # Errors
-    /// When OpenSSL is not installed or fails.
+    /// [`Error::Certificate`] if OpenSSL is not installed or fails.
     pub fn generate(directory: &Path, days: u32) -> Result<Self, Error> {
         Self::generate_for("IP:127.0.0.1,DNS:localhost", directory, days)
     }
 
-    /// As [`Certificate::make`], for these names in OpenSSL's format.
+    /// Like [`Certificate::generate`], but for these subject alternative names in OpenSSL syntax.
     ///
     /// # Errors
-    /// As [`Certificate::make`].
+    /// [`Error::Certificate`] if OpenSSL is not installed or fails.
     pub fn generate_for(names: &str, directory: &Path, days: u32) -> Result<Self, Error> {
         let files = Self {
             certificate: directory.join("tls.crt"),

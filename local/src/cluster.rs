@@ -1,4 +1,4 @@
-//! All nodes of one cluster: starts, watches and stops them together.
+//! Starts, monitors and stops all nodes of a cluster together.
 
 use std::fs;
 use std::future::{Future, poll_fn};
@@ -22,7 +22,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// When a port is in use, a process does not start, or a node is not ready in time; no node is left running.
+    /// Fails if a port is in use, a process cannot be spawned, or a node does not become ready in
+    /// time. No node is left running.
     pub async fn start(config: Config) -> Result<Self, Error> {
         let mut cluster = Self::prepare(config)?;
         cluster.start_all()?;
@@ -30,11 +31,12 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Creates the cluster's directory and checks the config. No node is started.
+    /// Validates the config and creates the cluster's directory, without starting any node.
     ///
     /// # Errors
     ///
-    /// When the config describes an impossible cluster, or the directory cannot be created.
+    /// [`Error::Invalid`] if the config is invalid; [`Error::File`] if the directory cannot be
+    /// created.
     pub fn prepare(config: Config) -> Result<Self, Error> {
         let config = Arc::new(config.validate()?);
         fs::create_dir_all(&config.data_dir).map_err(Error::file(&config.data_dir))?;
@@ -44,12 +46,12 @@ impl Cluster {
         Ok(Self { nodes })
     }
 
-    /// Starts every node that is not running, after checking that all their ports are free. Does not wait until they
-    /// are ready.
+    /// Starts every stopped node, after checking that all their ports are free. Does not wait for
+    /// readiness.
     ///
     /// # Errors
     ///
-    /// When a port is in use or a process does not start.
+    /// Fails if a port is in use or a process cannot be spawned.
     pub fn start_all(&mut self) -> Result<(), Error> {
         let mut stopped: Vec<&mut Node> = self.stopped().collect();
         stopped.iter().try_for_each(|node| node.check_ports())?;
@@ -68,11 +70,12 @@ impl Cluster {
             .filter_map(|node| node.is_running().then_some(node))
     }
 
-    /// Waits until every node is ready. The config limits the time for each node.
+    /// Waits until every node is ready. [`Config::ready_timeout`] applies to each node.
     ///
     /// # Errors
     ///
-    /// When a node ends or takes too long; the error contains the end of its log.
+    /// [`Error::Exited`] if a node exits; [`Error::NotReady`] if it times out. Both include the
+    /// tail of its log.
     pub async fn wait_ready(&mut self) -> Result<(), Error> {
         for node in &mut self.nodes {
             node.wait_ready().await?;
@@ -80,25 +83,25 @@ impl Cluster {
         Ok(())
     }
 
-    /// All nodes, in the order of their numbers.
+    /// Returns all nodes, ordered by number.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// Node `k`, counted from 1.
+    /// Returns node `k`, numbered from 1.
     ///
     /// # Panics
     ///
-    /// When there is no such node.
+    /// Panics if there is no such node.
     pub fn node(&self, k: u16) -> &Node {
         &self.nodes[self.node_index(k)]
     }
 
-    /// Node `k`, counted from 1, for changes.
+    /// Returns a mutable reference to node `k`, numbered from 1.
     ///
     /// # Panics
     ///
-    /// When there is no such node.
+    /// Panics if there is no such node.
     pub fn node_mut(&mut self, k: u16) -> &mut Node {
         let index = self.node_index(k);
         &mut self.nodes[index]
@@ -108,26 +111,26 @@ impl Cluster {
         let nodes = self.nodes.len();
         assert!(
             (1..=nodes).contains(&usize::from(k)),
-            "there is no node {k} of {nodes}"
+            "node {k} does not exist in a cluster of {nodes}"
         );
         usize::from(k) - 1
     }
 
-    /// The URLs on which the nodes serve clients.
+    /// Returns the client URLs of all nodes.
     pub fn client_urls(&self) -> Vec<String> {
         self.nodes.iter().map(Node::client_url).collect()
     }
 
-    /// The URLs on which the nodes serve administrators.
+    /// Returns the admin API URLs of all nodes.
     pub fn admin_urls(&self) -> Vec<String> {
         self.nodes.iter().map(Node::admin_url).collect()
     }
 
-    /// The admin token. Cluster creation writes it to the data directories of the nodes.
+    /// Reads the admin token, which bootstrap writes to the nodes' data directories.
     ///
     /// # Errors
     ///
-    /// When no node has one.
+    /// [`Error::File`] if no node has a readable token file.
     pub fn admin_token(&self) -> Result<String, Error> {
         let files: Vec<_> = self.nodes.iter().map(Node::admin_token_file).collect();
         let file = files.iter().find(|file| file.exists()).unwrap_or(&files[0]);
@@ -135,13 +138,14 @@ impl Cluster {
         Ok(token.trim().to_owned())
     }
 
-    /// Waits until the process of any node ends by itself, and returns the node's number and exit status. Waits for
-    /// ever if no process runs. Each end is returned once, even if it happened before the call, except those that
-    /// [`Node::kill`] or [`Node::terminate`] have waited for. The call may be dropped and repeated.
+    /// Waits until any node's process exits on its own, and returns the node's number and exit
+    /// status. Waits forever if no process is running. Each exit is returned once, even if it
+    /// happened before the call, except those already consumed by [`Node::kill`] or
+    /// [`Node::terminate`]. Cancel-safe.
     ///
     /// # Errors
     ///
-    /// When the system cannot wait for a process.
+    /// [`Error::Process`] if waiting for a process fails.
     pub async fn next_exit(&mut self) -> Result<(u16, ExitStatus), Error> {
         let watched = self.nodes.iter_mut().filter(|node| node.has_process());
         let mut waits: Vec<_> = watched
@@ -158,11 +162,12 @@ impl Cluster {
         .await
     }
 
-    /// Sends SIGTERM to all running nodes at once, and waits. A node that takes longer than `grace` is killed.
+    /// Sends SIGTERM to all running nodes concurrently and waits for them to exit. A node that
+    /// takes longer than `grace` is killed.
     ///
     /// # Errors
     ///
-    /// When a process cannot be signalled.
+    /// [`Error::Process`] if a process cannot be signaled.
     pub async fn stop(&mut self, grace: Duration) -> Result<(), Error> {
         let mut running: Vec<&mut Node> = self.running().collect();
         running.iter().try_for_each(|node| node.send_terminate())?;
@@ -175,11 +180,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends SIGKILL to every running node, and waits until all processes are gone. Only written data is left.
+    /// Sends SIGKILL to every running node and waits until all have exited. Only data already
+    /// written survives.
     ///
     /// # Errors
     ///
-    /// When a process cannot be signalled.
+    /// [`Error::Process`] if a process cannot be signaled.
     pub async fn kill_all(&mut self) -> Result<(), Error> {
         let mut running: Vec<&mut Node> = self.running().collect();
         running.iter().try_for_each(|node| node.send_kill())?;

@@ -1,7 +1,8 @@
-//! The description of a cluster, and the config of each node as TOML text.
+//! Cluster configuration, and rendering of each node's config as TOML.
 //!
-//! The keys are those of `roost node --config FILE`. The caller's TOML is merged over the defaults table by table,
-//! first the cluster's, then the node's. So a test can change one setting without writing the others.
+//! The keys are those of `roost node --config FILE`. The caller's TOML is merged over the defaults
+//! table by table, first the cluster's and then the node's, so a test can change one setting
+//! without repeating the others.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,14 +15,15 @@ use toml::{Table, Value};
 use crate::ports::{Addresses, BLOCK, NODES_MAX};
 use crate::{Error, SmsSink};
 
-/// The token of clusters that set none, in the format of `roost token`: the nodes of a test may listen beyond loopback.
+/// Default cluster token, in the format of `roost token`. Needed because test nodes may listen on
+/// non-loopback addresses.
 const TOKEN: &str = "only-for-tests-only-for-tests-only-for-tes0";
 
-/// `sms.per_day_max`: more than any test needs.
+/// Value of `sms.per_day_max`; more than any test needs.
 const SMS_PER_DAY_MAX: i64 = 1_000_000_000;
 
-/// The config of a cluster: its binary, its data directory, its number of nodes, and the settings that differ from the
-/// defaults.
+/// Cluster configuration: the binary, the data directory, the number of nodes, and non-default
+/// settings.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub(crate) binary: PathBuf,
@@ -33,32 +35,33 @@ pub struct Config {
     shards: u32,
     replication_factor: Option<u32>,
     token: String,
-    /// Certificate and key for clients.
+    /// Certificate and key for client connections.
     pub(crate) tls: Option<(PathBuf, PathBuf)>,
-    /// The URL and the secret's file of the webhook for text messages and wake-ups.
+    /// URL and secret file of the webhook for SMS and push notifications.
     sms_sink: Option<(String, PathBuf)>,
     toml: String,
     overrides: BTreeMap<u16, Overrides>,
 }
 
-/// The settings of a single node.
+/// Per-node settings.
 #[derive(Clone, Debug, Default)]
 pub struct Overrides {
-    /// The address on which the node listens, if not 127.0.0.1. For an address beyond loopback, `insecure = true` is
-    /// added to its config, unless clients are encrypted.
+    /// Listen address; defaults to 127.0.0.1. A non-loopback address adds `insecure = true` to the
+    /// node's config, unless clients use TLS.
     pub host: Option<IpAddr>,
-    /// TOML that is merged over the cluster's.
+    /// TOML to merge over the cluster's.
     pub toml: String,
-    /// Variables added to the environment of its process.
+    /// Additional environment variables for the process.
     pub env: BTreeMap<OsString, OsString>,
-    /// Its program, if not the cluster's.
+    /// Binary to run instead of the cluster's.
     pub binary: Option<PathBuf>,
-    /// A prefix of the command, for example `ip netns exec host-2` or `strace -f -o FILE`.
+    /// Command prefix, for example `ip netns exec host-2` or `strace -f -o FILE`.
     pub prefix: Vec<OsString>,
 }
 
 impl Config {
-    /// Three nodes, 16 shards and base port 7400. The nodes run `binary` and write all files below `data_dir`.
+    /// Creates a config with three nodes, 16 shards and base port 7400. The nodes run `binary` and
+    /// write all files under `data_dir`.
     pub fn new(binary: impl Into<PathBuf>, data_dir: impl Into<PathBuf>) -> Self {
         Self {
             binary: binary.into(),
@@ -83,7 +86,8 @@ impl Config {
         Self { nodes, ..self }
     }
 
-    /// Lets only the first `founders` nodes found the cluster. The others join it. The default is all nodes.
+    /// Sets the number of nodes, starting with node 1, that bootstrap the cluster. The others join
+    /// it. The default is all nodes.
     #[must_use]
     pub fn bootstrap_nodes(self, bootstrap_nodes: u16) -> Self {
         Self {
@@ -92,13 +96,14 @@ impl Config {
         }
     }
 
-    /// Sets the number of shards, which is fixed when the cluster is created.
+    /// Sets the number of shards, which is fixed at bootstrap.
     #[must_use]
     pub fn shards(self, shards: u32) -> Self {
         Self { shards, ..self }
     }
 
-    /// Sets the number of replicas of each shard. The default is three. While there are fewer nodes, each has one.
+    /// Sets the number of replicas per shard. The default is three. With fewer nodes, each node
+    /// holds one replica.
     #[must_use]
     pub fn replication_factor(self, replicas: u32) -> Self {
         Self {
@@ -107,8 +112,9 @@ impl Config {
         }
     }
 
-    /// Sets the base port. Node `k` serves clients on `base_port + k`, peers 100 above that, health and metrics 200 above,
-    /// administrators 250 above, browsers 300 above, and XMPP 400 above (450 for connections that begin with TLS).
+    /// Sets the base port. Node `k` serves clients on `base_port + k`. Relative to that, it serves
+    /// peers at +100, health and metrics at +200, the admin API at +250, browsers at +300, and XMPP
+    /// at +400 (+450 for direct TLS).
     #[must_use]
     pub fn base_port(self, base_port: u16) -> Self {
         Self { base_port, ..self }
@@ -123,7 +129,7 @@ impl Config {
         }
     }
 
-    /// Encrypts clients with the certificate and the key in these PEM files.
+    /// Enables TLS for clients, with the certificate and key in these PEM files.
     #[must_use]
     pub fn tls(self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         Self {
@@ -132,7 +138,8 @@ impl Config {
         }
     }
 
-    /// Lets the nodes send their text messages to this receiver, without a budget. Otherwise sign-up is off.
+    /// Routes the nodes' SMS messages and push notifications to this sink, with no effective SMS
+    /// budget. Without a sink, sign-up is disabled.
     #[must_use]
     pub fn sms_sink(self, sink: &SmsSink) -> Self {
         let webhook = (sink.url().to_owned(), sink.secret_file().to_owned());
@@ -142,7 +149,7 @@ impl Config {
         }
     }
 
-    /// Sets how long a node may take until it is ready.
+    /// Sets the timeout for a node to become ready.
     #[must_use]
     pub fn ready_timeout(self, ready_timeout: Duration) -> Self {
         Self {
@@ -151,7 +158,7 @@ impl Config {
         }
     }
 
-    /// Sets TOML that is merged over the config of every node.
+    /// Sets TOML to merge over the config of every node.
     #[must_use]
     pub fn toml(self, toml: impl Into<String>) -> Self {
         Self {
@@ -160,7 +167,7 @@ impl Config {
         }
     }
 
-    /// Sets the settings of node `k` (from 1).
+    /// Sets the overrides for node `k`, numbered from 1.
     #[must_use]
     pub fn node(mut self, k: u16, overrides: Overrides) -> Self {
         self.overrides.insert(k, overrides);
@@ -171,18 +178,18 @@ impl Config {
         self.overrides.get(&k).cloned().unwrap_or_default()
     }
 
-    /// Returns an error for an impossible cluster. Makes paths absolute, because a prefix command may change the
-    /// directory.
+    /// Validates the config. Also makes paths absolute, because a prefix command may change the
+    /// working directory.
     pub(crate) fn validate(mut self) -> Result<Self, Error> {
         if !(1..=NODES_MAX).contains(&self.nodes) {
             return Err(Error::Invalid(format!(
-                "{} nodes: choose 1 to {NODES_MAX}",
+                "invalid node count {}: must be 1 to {NODES_MAX}",
                 self.nodes
             )));
         }
         if self.base_port.checked_add(BLOCK).is_none() {
             return Err(Error::Invalid(format!(
-                "base port {} is too high for the ports of all nodes",
+                "base port {} is too high to fit the ports of all nodes",
                 self.base_port
             )));
         }
@@ -192,7 +199,7 @@ impl Config {
             .find(|k| !(1..=self.nodes).contains(k))
         {
             return Err(Error::Invalid(format!(
-                "there is no node {k} of {}",
+                "node {k} does not exist in a cluster of {}",
                 self.nodes
             )));
         }
@@ -213,7 +220,7 @@ impl Config {
         )
     }
 
-    /// The config of node `k` as text. `overrides` are the node's current ones.
+    /// Renders the config of node `k` as TOML, with the node's current `overrides`.
     pub(crate) fn render(&self, k: u16, overrides: &Overrides) -> Result<String, Error> {
         let mut table = self.table(k);
         for extra in [&self.toml, &overrides.toml] {
@@ -295,7 +302,7 @@ impl Config {
     }
 }
 
-/// The name of node `k`.
+/// Returns the name of node `k`.
 pub(crate) fn name(k: u16) -> String {
     format!("node-{k}")
 }

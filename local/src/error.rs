@@ -1,4 +1,4 @@
-//! Errors of node processes. Each message says what to check.
+//! Errors from managing node processes. Each message includes what to check.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,26 +6,26 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-/// Why a cluster or a node could not be started, signalled or stopped.
+/// Error from starting, signaling or stopping a cluster or a node.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The cluster as described cannot exist.
+    /// The cluster config is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// Another process listens on an address that a node needs.
-    #[error("port {} is in use ({address}, wanted by {node} for {purpose}): stop what listens there or choose another base port", address.port())]
+    /// Another process is listening on an address that a node needs.
+    #[error("port {} is in use ({address}, needed by {node} for {purpose}): stop the process listening on it or choose another base port", address.port())]
     PortInUse {
         /// The address that was tried.
         address: SocketAddr,
-        /// The node that wants it.
+        /// The node that needs it.
         node: String,
-        /// The purpose of the port: `client`, `peer` or `http`.
+        /// Purpose of the port, such as `client`, `peer` or `http`.
         purpose: &'static str,
     },
-    /// No range was found in which all ports of the cluster are free.
+    /// No port range is free for the whole cluster.
     #[error(
-        "no free range of ports for {nodes} nodes between {from} and {to}: stop clusters that are no longer needed"
+        "no free port range for {nodes} nodes between {from} and {to}: stop clusters that are no longer needed"
     )]
     NoFreePorts {
         /// Number of nodes that need ports.
@@ -35,12 +35,12 @@ pub enum Error {
         /// Highest base port tried.
         to: u16,
     },
-    /// The extra TOML given for a node does not parse.
-    #[error("the extra settings for {node} are not TOML: {source}")]
+    /// The extra TOML for a node cannot be parsed.
+    #[error("the extra settings for {node} are not valid TOML: {source}")]
     Toml {
         /// The node whose config was being written.
         node: String,
-        /// The parser's error.
+        /// The parse error.
         source: toml::de::Error,
     },
     /// A file or directory could not be read or written.
@@ -48,50 +48,50 @@ pub enum Error {
     File {
         /// The file or directory.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The command `openssl` is not installed or has failed.
-    #[error("openssl made no certificate: {0}")]
+    /// `openssl` is not installed or failed.
+    #[error("openssl failed to generate a certificate: {0}")]
     Certificate(String),
-    /// The binary, or the prefix command, could not be started.
-    #[error("cannot start {node} with {}: {source}", program.display())]
+    /// The binary or the prefix command could not be spawned.
+    #[error("failed to start {node} with {}: {source}", program.display())]
     Spawn {
         /// The node.
         node: String,
-        /// The program that did not start.
+        /// The executable that failed to start.
         program: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The process could not be signalled or waited for.
-    #[error("cannot {action} {node}: {source}")]
+    /// The process could not be signaled, waited for or queried.
+    #[error("failed to {action} {node}: {source}")]
     Process {
         /// The action that failed.
         action: &'static str,
         /// The node.
         node: String,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The node has no process.
+    /// The node is not running.
     #[error("{node} is not running")]
     NotRunning {
         /// The node.
         node: String,
     },
-    /// The node has a process already.
-    #[error("{node} is running already")]
+    /// The node is already running.
+    #[error("{node} is already running")]
     AlreadyRunning {
         /// The node.
         node: String,
     },
-    /// The process ended before the node was ready.
-    #[error("{node} ended before it was ready ({status}); the end of {}:\n{tail}", log.display())]
+    /// The process exited before the node was ready.
+    #[error("{node} exited before it was ready ({status}); tail of {}:\n{tail}", log.display())]
     Exited {
         /// The node.
         node: String,
-        /// How it ended.
+        /// The exit status.
         status: ExitStatus,
         /// Its log file.
         log: PathBuf,
@@ -99,13 +99,13 @@ pub enum Error {
         tail: String,
     },
     /// The node did not become ready in time.
-    #[error("{node} is not ready after {} s ({last}); the end of {}:\n{tail}", after.as_secs(), log.display())]
+    #[error("{node} is not ready after {} s ({last}); tail of {}:\n{tail}", after.as_secs(), log.display())]
     NotReady {
         /// The node.
         node: String,
-        /// The time-out that has passed.
+        /// The timeout that elapsed.
         after: Duration,
-        /// The last answer of `/readyz`.
+        /// The last response from `/readyz`.
         last: String,
         /// Its log file.
         log: PathBuf,

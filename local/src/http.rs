@@ -1,7 +1,7 @@
-//! A minimal HTTP client, for requests like `/readyz` and `/metrics`.
+//! A minimal HTTP client, for endpoints such as `/readyz` and `/metrics`.
 //!
-//! It sends one request per connection with HTTP/1.0 (RFC 1945), so the answer is never chunked and ends with the
-//! connection. It never follows a redirect and never uses TLS.
+//! It sends one HTTP/1.0 (RFC 1945) request per connection, so the response is never chunked and
+//! ends when the connection closes. It supports neither redirects nor TLS.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,30 +11,30 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Maximum size of an answer. A node's metrics are far smaller.
+/// Maximum response size. A node's metrics are far smaller.
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
-/// A node's answer to one request.
+/// A node's HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpResponse {
-    /// The status code; 200 means success.
+    /// The HTTP status code.
     pub status: u16,
     /// The body as text.
     pub body: String,
 }
 
-/// Requests `path` from `address`. The whole exchange takes at most `limit`.
+/// Sends a GET request for `path` to `address`. `limit` is the timeout for the whole exchange.
 ///
 /// # Errors
 ///
-/// When there is no answer in time, or the answer is not HTTP.
+/// Fails if the connection fails, the request times out, or the response is not HTTP.
 pub async fn get(address: SocketAddr, path: &str, limit: Duration) -> io::Result<HttpResponse> {
     timeout(limit, exchange(address, path))
         .await
         .unwrap_or_else(|_| {
             Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("no answer in {limit:?}"),
+                format!("no response within {limit:?}"),
             ))
         })
 }
@@ -51,7 +51,7 @@ async fn exchange(address: SocketAddr, path: &str) -> io::Result<HttpResponse> {
     parse(&String::from_utf8_lossy(&response)).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("{address} does not speak HTTP"),
+            format!("{address} did not return an HTTP response"),
         )
     })
 }

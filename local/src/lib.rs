@@ -1,18 +1,20 @@
 //! A cluster of real Roost node processes on one host.
 //!
-//! [`Config`] describes the cluster and names the `roost` binary, [`Cluster`] starts and stops it, and [`Node`] is one
-//! process: it can be started, signalled, killed, and started again over the same data.
+//! [`Config`] describes the cluster and specifies the `roost` binary, [`Cluster`] starts and stops
+//! it, and [`Node`] is one process, which can be started, signaled, killed, and restarted with the
+//! same data.
 //!
-//! This crate writes each node's config as text. It controls a node only through signals, its log file and its HTTP
-//! port. It never links the node's code and never reads a node's data. It leaves no process behind: dropping a
-//! [`Cluster`] kills its nodes. If this process dies for any reason, `kill -9` included, each node reads the end of its
-//! standard input and exits (`exit_with_stdin`).
+//! This crate writes each node's config as text, and controls a node only through signals, its log
+//! file and its HTTP port. It never links the node's code or reads its data. It leaves no process
+//! behind: dropping a [`Cluster`] kills its nodes, and if this process dies for any reason,
+//! including `kill -9`, each node reads EOF on its standard input and exits (`exit_with_stdin`).
 //!
-//! [`Texts`] receives the text messages that the nodes send to phones. [`Certificate`] makes a certificate for
-//! [`Config::tls`].
+//! [`SmsSink`] receives the SMS messages that the nodes send. [`Certificate`] generates a
+//! certificate for [`Config::tls`].
 //!
-//! Nodes are counted from 1. With the default base port 7400, node 2 serves clients on 7402, peers on 7502, HTTP
-//! (health, metrics) on 7602, administrators on 7652, browsers on 7702, and XMPP on 7802.
+//! Nodes are numbered from 1. With the default base port 7400, node 2 serves clients on 7402, peers
+//! on 7502, HTTP (health, metrics) on 7602, the admin API on 7652, browsers on 7702, and XMPP
+//! on 7802.
 
 mod certificate;
 mod cluster;

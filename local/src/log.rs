@@ -1,7 +1,7 @@
-//! A node's log file: opening it for the node's process, and reading its last lines for an error.
+//! Opens a node's log file for its process, and reads the tail for error messages.
 //!
-//! The log is continued across restarts. If it is large when the node starts, it is renamed, so a node has at most two
-//! log files. Their size is bounded unless a single run writes more than the limit.
+//! The log is appended to across restarts. A large log is rotated when the node starts, so a node
+//! has at most two log files. Their size is bounded unless a single run writes more than the limit.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};
@@ -9,12 +9,12 @@ use std::path::Path;
 
 use crate::Error;
 
-/// A log larger than this is renamed when its node starts.
+/// Size above which a log is rotated when its node starts.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const TAIL_BYTES: u64 = 8 << 10;
 const TAIL_LINES: usize = 20;
 
-/// Opens the log at `path` for appending. A log that is too large is first renamed to `*.log.old`.
+/// Opens the log at `path` for appending. An oversized log is first rotated to `*.log.old`.
 pub(crate) fn open(path: &Path) -> Result<File, Error> {
     if fs::metadata(path).is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
         fs::rename(path, path.with_extension("log.old")).map_err(Error::file(path))?;
@@ -26,12 +26,12 @@ pub(crate) fn open(path: &Path) -> Result<File, Error> {
         .map_err(Error::file(path))
 }
 
-/// The last lines of the log at `path`, or the reason why they cannot be read.
+/// Returns the last lines of the log at `path`, or the reason why it cannot be read.
 pub(crate) fn tail(path: &Path) -> String {
     match read_tail(path) {
         Ok(end) if end.trim().is_empty() => "(the log is empty)".to_owned(),
         Ok(end) => last_lines(&end),
-        Err(error) => format!("(cannot read it: {error})"),
+        Err(error) => format!("(cannot read the log: {error})"),
     }
 }
 

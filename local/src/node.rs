@@ -1,8 +1,9 @@
-//! One node: its files, its addresses, and its process while it runs.
+//! A single node: its files, its addresses and its process.
 //!
-//! The process leads its own process group, and signals go to the whole group. So a prefix command (strace, a shell) is
-//! stopped and killed together with the node, and Ctrl-C at the terminal does not reach the nodes directly. Only this
-//! process holds the write end of the node's standard input. That is how the node notices when this process dies.
+//! The process leads its own process group, and signals go to the whole group. A prefix command
+//! (strace, a shell) is therefore stopped and killed along with the node, and Ctrl-C in the
+//! terminal does not reach the nodes directly. Only this process holds the write end of the node's
+//! standard input, which lets the node detect that this process has died.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -21,7 +22,7 @@ use crate::ports::Addresses;
 use crate::{Config, Error, Overrides, log};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Time-out of one request to the HTTP port.
+/// Timeout for a request to the HTTP port.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One node of a [`Cluster`](crate::Cluster), running or not.
@@ -33,11 +34,12 @@ pub struct Node {
     overrides: Overrides,
     config: Arc<Config>,
     process: Option<Process>,
-    /// How the last process ended, once its end was waited for.
+    /// Exit status of the last process, once it has been waited for.
     last_exit: Option<ExitStatus>,
 }
 
-/// The process of a node. The pipe is kept apart from `child`, because waiting for a `Child` closes its pipe.
+/// A node's process. The pipe is stored separately from `child`, because waiting for a `Child`
+/// closes its stdin.
 #[derive(Debug)]
 struct Process {
     child: Child,
@@ -58,37 +60,37 @@ impl Node {
         }
     }
 
-    /// The node's number, from 1.
+    /// Returns the node's number, starting at 1.
     pub fn number(&self) -> u16 {
         self.k
     }
 
-    /// The node's name, for example `node-2`.
+    /// Returns the node's name, for example `node-2`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The URL for clients.
+    /// Returns the client URL.
     pub fn client_url(&self) -> String {
         format!("{}://{}", self.scheme(), self.addresses.client)
     }
 
-    /// The address for clients.
+    /// Returns the client address.
     pub fn client_address(&self) -> SocketAddr {
         self.addresses.client
     }
 
-    /// The address for other nodes.
+    /// Returns the peer address.
     pub fn peer_address(&self) -> SocketAddr {
         self.addresses.peer
     }
 
-    /// The address for health and metrics.
+    /// Returns the address for health checks and metrics.
     pub fn http_address(&self) -> SocketAddr {
         self.addresses.http
     }
 
-    /// The URL of the port for browsers.
+    /// Returns the URL for browsers.
     pub fn web_url(&self) -> String {
         format!("{}://{}", self.scheme(), self.addresses.web)
     }
@@ -100,66 +102,69 @@ impl Node {
         }
     }
 
-    /// The address for XMPP clients.
+    /// Returns the address for XMPP clients.
     pub fn xmpp_address(&self) -> SocketAddr {
         self.addresses.xmpp
     }
 
-    /// The address for XMPP clients that begin with TLS. Only open with a certificate.
+    /// Returns the address for XMPP over direct TLS. The port is open only if a certificate is
+    /// configured.
     pub fn xmpps_address(&self) -> SocketAddr {
         self.addresses.xmpps
     }
 
-    /// The address for administrators, on the node's own host.
+    /// Returns the loopback address of the admin API.
     pub fn admin_address(&self) -> SocketAddr {
         self.addresses.admin
     }
 
-    /// The URL for administrators.
+    /// Returns the URL of the admin API.
     pub fn admin_url(&self) -> String {
         format!("http://{}", self.addresses.admin)
     }
 
-    /// The node's data directory.
+    /// Returns the node's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.config.node_dir(self.k)
     }
 
-    /// The node's config file. It is written again at every start.
+    /// Returns the path of the node's config file, which is rewritten on every start.
     pub fn config_file(&self) -> PathBuf {
         self.config.data_dir.join(format!("{}.toml", self.name))
     }
 
-    /// The file for the node's standard output and standard error.
+    /// Returns the path of the file that captures the node's stdout and stderr.
     pub fn log_file(&self) -> PathBuf {
         self.config.data_dir.join(format!("{}.log", self.name))
     }
 
-    /// The file to which cluster creation writes the admin token.
+    /// Returns the path to which bootstrap writes the admin token.
     pub fn admin_token_file(&self) -> PathBuf {
         self.data_dir().join("admin.token")
     }
 
-    /// The id of the started process: the node, or its prefix command.
+    /// Returns the PID of the spawned process: the node or its prefix command.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().and_then(|process| process.child.id())
     }
 
-    /// The node's own settings. A change takes effect at the next start. The host cannot change.
+    /// Returns the node's overrides. Changes take effect on the next start. The host cannot be
+    /// changed.
     pub fn overrides_mut(&mut self) -> &mut Overrides {
         &mut self.overrides
     }
 
-    /// Returns an error if another process listens on one of the node's ports.
+    /// Returns an error if another process is listening on one of the node's ports.
     pub(crate) fn check_ports(&self) -> Result<(), Error> {
         self.addresses.check_free(&self.name)
     }
 
-    /// Writes the config and starts the process, without waiting for it to be ready.
+    /// Writes the config and starts the process, without waiting for readiness.
     ///
     /// # Errors
     ///
-    /// When it runs already, its files cannot be written, or the binary does not start.
+    /// Fails if the node is already running, its files cannot be written, or the binary cannot be
+    /// spawned.
     pub fn start(&mut self) -> Result<(), Error> {
         if self.is_running() {
             return Err(Error::AlreadyRunning {
@@ -172,21 +177,21 @@ impl Node {
         Ok(())
     }
 
-    /// Writes the config again, and sends SIGHUP, so that the node reads it.
+    /// Rewrites the config and sends SIGHUP, so that the node reloads it.
     ///
     /// # Errors
     ///
-    /// When it is not running, or the file cannot be written.
+    /// Fails if the node is not running or the file cannot be written.
     pub fn reload(&self) -> Result<(), Error> {
         self.write_config()?;
         self.signal("reload", Signal::HUP)
     }
 
-    /// Writes the config, and creates the data directory.
+    /// Creates the data directory and writes the config.
     ///
     /// # Errors
     ///
-    /// When a file cannot be written.
+    /// [`Error::Toml`] if the extra TOML is invalid; [`Error::File`] if a file cannot be written.
     pub fn write_config(&self) -> Result<(), Error> {
         let text = self.config.render(self.k, &self.overrides)?;
         let data_dir = self.data_dir();
@@ -229,11 +234,12 @@ impl Node {
             })
     }
 
-    /// Waits until the node is ready. The cluster's config limits the time.
+    /// Waits until the node is ready, for at most [`Config::ready_timeout`].
     ///
     /// # Errors
     ///
-    /// When the process ends first or the time runs out; the error contains the end of the log.
+    /// [`Error::Exited`] if the process exits first; [`Error::NotReady`] on timeout. Both include
+    /// the tail of the log.
     pub async fn wait_ready(&mut self) -> Result<(), Error> {
         let limit = self.config.ready_timeout;
         let deadline = Instant::now() + limit;
@@ -277,21 +283,22 @@ impl Node {
         (self.name.clone(), log_file, tail)
     }
 
-    /// Asks the node's HTTP port for `path`, for example `/metrics`.
+    /// Requests `path`, for example `/metrics`, from the node's HTTP port.
     ///
     /// # Errors
     ///
-    /// When the node does not answer within a few seconds, for example because it is paused or dead.
+    /// [`Error::Process`] if the node does not respond within 5 s, for example because it is paused
+    /// or dead.
     pub async fn get(&self, path: &str) -> Result<HttpResponse, Error> {
         let response = http::get(self.addresses.http, path, HTTP_TIMEOUT).await;
         response.map_err(|source| self.process_error("ask", source))
     }
 
-    /// Sends SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Errors
     ///
-    /// When it is not running.
+    /// [`Error::NotRunning`] if the node is not running.
     pub async fn kill(&mut self) -> Result<ExitStatus, Error> {
         self.send_kill()?;
         self.wait().await
@@ -301,12 +308,12 @@ impl Node {
         self.signal("kill", Signal::KILL)
     }
 
-    /// Sends SIGTERM, so that the node drains and stops, and SIGKILL after `grace`. A paused process is continued, so
-    /// that it can stop.
+    /// Sends SIGTERM, so that the node drains and stops, and SIGKILL after `grace`. A paused
+    /// process is resumed so that it can stop.
     ///
     /// # Errors
     ///
-    /// When it is not running.
+    /// [`Error::NotRunning`] if the node is not running.
     pub async fn terminate(&mut self, grace: Duration) -> Result<ExitStatus, Error> {
         self.send_terminate()?;
         match timeout(grace, self.wait()).await {
@@ -320,30 +327,30 @@ impl Node {
         self.signal("continue", Signal::CONT)
     }
 
-    /// Sends SIGSTOP. The process pauses a moment later; its connections stay open.
+    /// Sends SIGSTOP. The process pauses shortly afterward; its connections stay open.
     ///
     /// # Errors
     ///
-    /// When it is not running.
+    /// [`Error::NotRunning`] if the node is not running.
     pub fn pause(&self) -> Result<(), Error> {
         self.signal("pause", Signal::STOP)
     }
 
-    /// Sends SIGCONT, which continues a paused process.
+    /// Sends SIGCONT to resume a paused process.
     ///
     /// # Errors
     ///
-    /// When it is not running.
+    /// [`Error::NotRunning`] if the node is not running.
     pub fn resume(&self) -> Result<(), Error> {
         self.signal("continue", Signal::CONT)
     }
 
-    /// Waits until the process has ended, and returns its status. Each end is returned once, even if it happened before
-    /// the call. The call may be dropped and repeated.
+    /// Waits for the process to exit and returns its status. Each exit is returned once, even if it
+    /// happened before the call. Cancel-safe.
     ///
     /// # Errors
     ///
-    /// When the node has no process, or the end of its last process was already returned.
+    /// [`Error::NotRunning`] if the node was never started or its last exit was already returned.
     pub async fn wait(&mut self) -> Result<ExitStatus, Error> {
         let Some(process) = &mut self.process else {
             return Err(Error::NotRunning {
@@ -357,16 +364,17 @@ impl Node {
         Ok(status)
     }
 
-    /// Whether [`wait`](Self::wait) would succeed.
+    /// Returns whether [`wait`](Self::wait) would succeed.
     pub(crate) fn has_process(&self) -> bool {
         self.process.is_some()
     }
 
-    /// The status with which the last process ended. `None` while it runs, or if there was none.
+    /// Returns the exit status of the last process, or `None` if it is still running or none was
+    /// started.
     ///
     /// # Errors
     ///
-    /// When the system cannot return the status.
+    /// [`Error::Process`] if the status cannot be retrieved.
     pub fn exit_status(&mut self) -> Result<Option<ExitStatus>, Error> {
         let Some(process) = &mut self.process else {
             return Ok(self.last_exit);
@@ -375,7 +383,7 @@ impl Node {
         status.map_err(|source| self.process_error("check", source))
     }
 
-    /// Whether the node's process is running.
+    /// Returns whether the node's process is running.
     pub fn is_running(&mut self) -> bool {
         self.process.is_some() && matches!(self.exit_status(), Ok(None))
     }
@@ -402,7 +410,8 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // An error is ignored: the process may already be gone, and a destructor cannot return errors.
+        // Errors are ignored: the process may have exited already, and a destructor cannot return
+        // them.
         let _ = self.signal("kill", Signal::KILL);
     }
 }

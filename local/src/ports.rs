@@ -1,4 +1,4 @@
-//! The ports of a cluster, and the search for free ones.
+//! Port layout of a cluster, and allocation of free ports.
 
 use std::fs::{File, OpenOptions};
 use std::io::ErrorKind;
@@ -10,7 +10,7 @@ use crate::Error;
 
 /// Maximum number of nodes per base port.
 pub const NODES_MAX: u16 = 50;
-/// Distances of the other ports of a node from its client port.
+/// Offsets of a node's other ports from its client port.
 const PEER: u16 = 100;
 const HTTP: u16 = 200;
 const ADMIN: u16 = 250;
@@ -18,20 +18,21 @@ const WEB: u16 = 300;
 const XMPP: u16 = 400;
 const XMPPS: u16 = 450;
 const OFFSETS: [u16; 7] = [0, PEER, HTTP, ADMIN, WEB, XMPP, XMPPS];
-/// Distance between base ports whose nodes have no port in common.
+/// Spacing of base ports whose clusters have no port in common.
 pub(crate) const BLOCK: u16 = 500;
 
-/// Base ports that [`free_base_port`] tries. They are below 32768, where the kernel's range for outgoing connections
-/// begins. So no connection of a test can take the port of a node that is down for a moment.
+/// Range of base ports that [`free_base_port`] tries. It lies below 32768, where the kernel's
+/// ephemeral port range starts, so that a test's outgoing connection cannot take the port of a node
+/// that is briefly down.
 const BASE_FIRST: u16 = 20_000;
 const BASE_LAST: u16 = 32_400;
 
 const RECHECK_DELAY: Duration = Duration::from_millis(50);
 
-/// File locks on base ports, kept until this process ends.
+/// File locks on base ports, held until this process exits.
 static CLAIMS: Mutex<Vec<File>> = Mutex::new(Vec::new());
 
-/// The addresses on which one node listens.
+/// Listen addresses of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Addresses {
     pub(crate) client: SocketAddr,
@@ -45,7 +46,7 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    /// The addresses of node `k` (from 1) on `host`.
+    /// Returns the addresses of node `k`, numbered from 1, on `host`.
     pub(crate) fn new(host: IpAddr, base: u16, k: u16) -> Self {
         let with_offset = |offset| SocketAddr::new(host, base + offset + k);
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -60,8 +61,9 @@ impl Addresses {
         }
     }
 
-    /// Returns an error if another process listens on one of these addresses. The loopback address of a node on another host,
-    /// or in another network namespace, cannot be checked from here.
+    /// Returns an error if another process is listening on one of these addresses. The loopback
+    /// address of a node on another host or in another network namespace cannot be checked from
+    /// here.
     pub(crate) fn check_free(&self, node: &str) -> Result<(), Error> {
         let required = [
             (self.client, "client"),
@@ -87,9 +89,9 @@ impl Addresses {
     }
 }
 
-/// Only the error "in use" counts: an address of another network namespace cannot be bound from here at all. The check
-/// is repeated after a while: a listener that was just closed here stays open in a child process that another thread is
-/// starting, until that child calls exec.
+/// Only `AddrInUse` counts, because an address in another network namespace cannot be bound from
+/// here at all. The check is repeated after a delay: a listener that was just closed stays open in
+/// any child process that another thread is spawning, until that child calls exec.
 fn is_in_use(address: SocketAddr) -> bool {
     let bind_fails = || {
         let listener = TcpListener::bind(address);
@@ -101,20 +103,21 @@ fn is_in_use(address: SocketAddr) -> bool {
     }
 }
 
-/// A base port whose ports for `nodes` nodes are all free on the loopback address.
+/// Returns a base port for which all ports of `nodes` nodes are free on the loopback address.
 ///
-/// The base port is claimed by a file lock until this process ends, so that two test processes never get the same one.
+/// The base port is reserved with a file lock until this process exits, so that two test processes
+/// never get the same one.
 ///
 /// # Errors
 ///
-/// [`Error::NoFreePorts`] when every range is taken.
+/// [`Error::NoFreePorts`] if every range is taken.
 pub fn free_base_port(nodes: u16) -> Result<u16, Error> {
     let slot = nodes.clamp(10, NODES_MAX);
     let bases = (BASE_FIRST..=BASE_LAST)
         .step_by(usize::from(BLOCK))
         .flat_map(|block| (0..NODES_MAX / slot).map(move |i| block + i * slot));
     for base in bases {
-        // The check binds the ports for a moment, so only the process that has claimed them may check.
+        // The check briefly binds the ports, so only the process that has reserved them may run it.
         let Some(claim) = claim(base, nodes) else {
             continue;
         };
@@ -137,7 +140,7 @@ fn all_free(base: u16, nodes: u16) -> bool {
     ports.all(|port| !is_in_use(SocketAddr::new(localhost, port)))
 }
 
-/// Locks one file for each block of ten nodes, so that clusters of different sizes do not overlap.
+/// Locks one file per block of ten nodes, so that clusters of different sizes do not overlap.
 fn claim(base: u16, nodes: u16) -> Option<Vec<File>> {
     (0..nodes.max(1))
         .step_by(10)

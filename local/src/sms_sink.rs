@@ -1,7 +1,7 @@
-//! The phones of a cluster on this host: receives its text messages and wake-ups.
+//! A sink for the SMS messages and push notifications of a local cluster.
 //!
-//! This is a webhook for `sms.url` and `push.webhook_url`, as `docs/OPERATIONS.md` describes them. It listens on loopback, and
-//! accepts only what is signed with its secret.
+//! It implements the webhook for `sms.url` and `push.webhook_url` described in
+//! `docs/OPERATIONS.md`. It listens on loopback and accepts only requests signed with its secret.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::OpenOptions;
@@ -21,55 +21,56 @@ use tokio::time::timeout;
 
 use crate::Error;
 
-/// Text messages that wait for [`Texts::next`], and wake-ups that wait for [`Texts::next_wake`]. Beyond it, nodes are told to try
-/// again later.
+/// Maximum number of SMS messages queued for [`SmsSink::next`], and of push notifications queued
+/// for [`SmsSink::next_push`]. At the limit, nodes get a 503 and retry later.
 const QUEUED_MAX: usize = 1024;
-/// Maximum size of a request.
+/// Maximum request size.
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
-/// How long one request may take.
+/// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A text message that a node has sent.
+/// An SMS sent by a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SmsMessage {
-    /// The phone number.
+    /// The recipient's phone number.
     pub to: String,
-    /// The text itself.
+    /// The message body.
     pub text: String,
-    /// The same for each attempt to send this text message.
+    /// Idempotency key, identical for every attempt to send this SMS.
     pub id: String,
 }
 
 impl SmsMessage {
-    /// The PIN in the text: its first word.
+    /// Returns the PIN, which is the first word of the body.
     pub fn pin(&self) -> &str {
         self.text.split(' ').next().unwrap_or_default()
     }
 }
 
-/// A device that a node has woken.
+/// A push notification sent by a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PushNotification {
     /// The device's user.
     pub user: String,
-    /// The device's number.
+    /// The device number.
     pub device: u32,
-    /// What the device has given as its token.
+    /// The push token that the device registered.
     pub token: String,
     /// Whether the message is urgent, such as a call.
     pub urgent: bool,
 }
 
-/// What phones get from a node.
+/// An SMS or push notification received from a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SinkEvent {
-    /// A text message.
+    /// An SMS.
     Sms(SmsMessage),
-    /// A wake-up.
+    /// A push notification.
     Push(PushNotification),
 }
 
-/// Receives the text messages and wake-ups of a cluster. Pass it to [`Config::texts`](crate::Config::texts). Dropping it closes its port.
+/// Receives the SMS messages and push notifications of a cluster. Pass it to
+/// [`Config::sms_sink`](crate::Config::sms_sink). Dropping it closes its port.
 #[derive(Debug)]
 pub struct SmsSink {
     url: String,
@@ -81,16 +82,16 @@ pub struct SmsSink {
 }
 
 impl SmsSink {
-    /// Listens on a free port of 127.0.0.1, and writes a new secret to a file in this directory.
+    /// Listens on a free port of 127.0.0.1, and writes a new secret to a file in `directory`.
     ///
     /// # Errors
     ///
-    /// When the file cannot be written or no port is free.
+    /// Fails if the file cannot be written or no port is free.
     pub async fn start(directory: &Path) -> Result<Self, Error> {
         let secret_file =
             std::path::absolute(directory.join("texts.secret")).map_err(Error::file(directory))?;
         let secret = write_secret(&secret_file).map_err(Error::file(&secret_file))?;
-        let failed = |error| Error::Invalid(format!("cannot receive text messages: {error}"));
+        let failed = |error| Error::Invalid(format!("failed to start the SMS sink: {error}"));
         let listener = TcpListener::bind("127.0.0.1:0").await.map_err(failed)?;
         let url = format!("http://{}/", listener.local_addr().map_err(failed)?);
         let (sms_sender, sms_receiver) = mpsc::channel(QUEUED_MAX);
@@ -114,54 +115,54 @@ impl SmsSink {
         })
     }
 
-    /// The value of `sms.url` and of `push.webhook_url`.
+    /// Returns the value for `sms.url` and `push.webhook_url`.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// The value of `sms.secret_file` and of `push.webhook_secret_file`.
+    /// Returns the value for `sms.secret_file` and `push.webhook_secret_file`.
     pub fn secret_file(&self) -> &Path {
         &self.secret_file
     }
 
-    /// Waits for the next text message. The call may be dropped and repeated, as those below.
+    /// Waits for the next SMS. Cancel-safe.
     pub async fn next(&mut self) -> SmsMessage {
         let next = self.sms_receiver.recv().await;
-        next.expect("the server runs as long as this value exists")
+        next.expect("the server runs as long as the sink exists")
     }
 
-    /// Waits for the next wake-up.
+    /// Waits for the next push notification. Cancel-safe.
     pub async fn next_push(&mut self) -> PushNotification {
         let next = self.push_receiver.recv().await;
-        next.expect("the server runs as long as this value exists")
+        next.expect("the server runs as long as the sink exists")
     }
 
-    /// Waits for the next text message or wake-up.
+    /// Waits for the next SMS or push notification. Cancel-safe.
     pub async fn next_event(&mut self) -> SinkEvent {
         let next = tokio::select! {
             sms = self.sms_receiver.recv() => sms.map(SinkEvent::Sms),
             push = self.push_receiver.recv() => push.map(SinkEvent::Push),
         };
-        next.expect("the server runs as long as this value exists")
+        next.expect("the server runs as long as the sink exists")
     }
 
-    /// Answers the next call that has no other answer yet with this HTTP status, instead of receiving it.
+    /// Rejects one upcoming request with this HTTP status. Repeated calls queue up in order.
     pub fn reject_next(&self, status: u16) {
         lock(&self.rejections).next.push_back(status);
     }
 
-    /// From now on every call gets this HTTP status, until `None` is given.
+    /// Rejects every request with this HTTP status, until called with `None`.
     pub fn reject_all(&self, status: Option<u16>) {
         lock(&self.rejections).all = status;
     }
 
-    /// How many calls were rejected so far.
+    /// Returns the number of requests rejected so far.
     pub fn rejected_count(&self) -> usize {
         lock(&self.rejections).count
     }
 }
 
-/// HTTP statuses for calls that are not received.
+/// Injected HTTP error statuses.
 #[derive(Debug, Default)]
 struct Rejections {
     next: VecDeque<u16>,
@@ -169,7 +170,7 @@ struct Rejections {
     count: usize,
 }
 
-/// What each connection needs.
+/// State shared by all connections.
 struct WebhookHandler {
     key: hmac::Key,
     rejections: Arc<Mutex<Rejections>>,
@@ -178,7 +179,7 @@ struct WebhookHandler {
 }
 
 impl WebhookHandler {
-    /// Takes a text message or a wake-up. Returns the HTTP status.
+    /// Handles an SMS or push notification request, and returns the HTTP status.
     fn handle(&self, request: &Request) -> u16 {
         if !self.is_signed(request) {
             return 401;
@@ -209,7 +210,7 @@ impl WebhookHandler {
 }
 
 struct Request {
-    /// By name, in lower case.
+    /// Keyed by lowercase name.
     headers: BTreeMap<String, String>,
     body: Vec<u8>,
 }
@@ -222,7 +223,7 @@ async fn serve(listener: TcpListener, handler: Arc<WebhookHandler>) {
                 if let Ok((stream, _)) = accepted {
                     let handler = Arc::clone(&handler);
                     connections.spawn(async move {
-                        // The node notices a failure, and tries again.
+                        // On failure, the node retries.
                         drop(timeout(REQUEST_TIMEOUT, serve_connection(stream, &handler)).await);
                     });
                 }
@@ -279,17 +280,17 @@ fn parse_push(body: &[u8]) -> Option<PushNotification> {
     })
 }
 
-/// The bytes that hexadecimal digits stand for.
+/// Decodes a hexadecimal string.
 fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     let pairs = digits.as_bytes().chunks(2);
     let pairs = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
     pairs.collect()
 }
 
-/// Draws a secret and writes it to a file that only its owner may read.
+/// Generates a secret and writes it to a file with mode 0600.
 fn write_secret(path: &Path) -> io::Result<String> {
     let random = ring::rand::generate::<[u8; 32]>(&SystemRandom::new());
-    let random = random.map_err(|_| io::Error::other("the system has no random numbers"))?;
+    let random = random.map_err(|_| io::Error::other("failed to generate random bytes"))?;
     let digits = random.expose().map(|byte| format!("{byte:02x}"));
     let secret = digits.concat();
     let mut file = OpenOptions::new()
@@ -310,7 +311,7 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 mod tests {
     use super::*;
 
-    /// Sends this body with a signature for another one.
+    /// A signature is accepted only with the body that it was computed for.
     #[tokio::test]
     async fn rejects_invalid_signature() -> Result<(), Box<dyn std::error::Error>> {
         let directory = tempfile::tempdir()?;

@@ -1,7 +1,8 @@
-//! Tests with real processes, in which this test binary plays the node.
+//! Tests with real processes, in which this test binary acts as the node.
 //!
-//! The `roost` binary of these clusters is a shell script that runs [`fake_node`] in a separate process. It answers
-//! `/readyz` and exits at the end of its standard input, which is all that this crate needs of a node.
+//! The `roost` binary of these clusters is a shell script that runs [`fake_node`] in a separate
+//! process. It serves `/readyz` and exits on EOF on its standard input, which is all that this
+//! crate needs from a node.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -23,9 +24,9 @@ const FAKE_CONFIG: &str = "ROOST_LOCAL_FAKE_CONFIG";
 const PARENT_DIR: &str = "ROOST_LOCAL_PARENT_DIR";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Not a test: the node that the script starts. Without the script it does nothing.
+/// Not a test: the fake node that the script starts. Does nothing when run directly.
 #[test]
-#[ignore = "plays the node for the other tests"]
+#[ignore = "helper: acts as the node for other tests"]
 fn fake_node() -> TestResult {
     let Some(config) = std::env::var_os(FAKE_CONFIG) else {
         return Ok(());
@@ -48,7 +49,7 @@ fn fake_node() -> TestResult {
 
 /// Not a test: a process that runs a cluster until it is killed.
 #[tokio::test]
-#[ignore = "plays the parent that dies"]
+#[ignore = "helper: acts as the parent process that is killed"]
 async fn parent() -> TestResult {
     let Some(dir) = std::env::var_os(PARENT_DIR) else {
         return Ok(());
@@ -79,8 +80,9 @@ fn config(dir: &Path) -> Result<Config, Box<dyn std::error::Error>> {
     Ok(config.base_port(free_base_port(3)?).ready_timeout(TIMEOUT))
 }
 
-/// The script is written by a separate process. A file that is open for writing in this process would be inherited by
-/// any process that another test starts at that moment, and the script could not be executed ("text file busy").
+/// Writes the script from a separate process. A file open for writing in this process would be
+/// inherited by any process that another test spawns at that moment, and executing the script would
+/// fail with "text file busy".
 fn write_script(dir: &Path, body: &str) -> std::io::Result<PathBuf> {
     let path = dir.join("roost");
     let write = "printf '#!/bin/sh\\n%s\\n' \"$1\" > \"$2\" && chmod 755 \"$2\"";
@@ -91,10 +93,11 @@ fn write_script(dir: &Path, body: &str) -> std::io::Result<PathBuf> {
     status
         .success()
         .then_some(path)
-        .ok_or_else(|| std::io::Error::other("cannot write the script"))
+        .ok_or_else(|| std::io::Error::other("failed to write the script"))
 }
 
-/// The state of a process as in proc(5): `Z` is a zombie, a process that has ended but was not waited for.
+/// Returns the process state as in proc(5). `Z` is a zombie: a process that has exited but was not
+/// reaped.
 fn process_state(pid: u32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.chars().next()
@@ -158,8 +161,8 @@ async fn paused_node_is_unresponsive_until_resumed() -> TestResult {
     let cluster = Cluster::start(config(dir.path())?.nodes(1)).await?;
     let node = cluster.node(1);
     node.pause()?;
-    let pid = node.pid().ok_or("it runs")?;
-    // On a busy machine, the signal takes effect only after a moment.
+    let pid = node.pid().ok_or("the node is not running")?;
+    // On a busy machine, the signal may take a moment to take effect.
     assert!(wait_until(pid, |pid| process_state(pid) == Some('T')).await);
     let response = timeout(Duration::from_millis(300), node.get("/readyz")).await;
     assert!(response.is_err(), "{response:?}");
@@ -180,8 +183,8 @@ async fn paused_node_can_be_terminated() -> TestResult {
     Ok(())
 }
 
-/// Waiting for the end of a node must not end it: the pipe to its standard input stays open. And an end is returned
-/// even if another call has noticed it first.
+/// Waiting for a node's exit must not stop it, so its stdin pipe stays open. An exit is returned
+/// even if another call observed it first.
 #[tokio::test]
 async fn next_exit_reports_dead_node_and_keeps_others_running() -> TestResult {
     let dir = TempDir::new()?;
@@ -217,8 +220,8 @@ async fn dropping_cluster_kills_nodes() -> TestResult {
     Ok(())
 }
 
-/// `kill -9` runs no code of the parent. So only the closed pipe can end the nodes, and only if no node has inherited
-/// the pipe of another node.
+/// `kill -9` runs no cleanup in the parent, so only the closed pipe can stop the nodes. That works
+/// only if no node inherited another node's pipe.
 #[tokio::test]
 async fn nodes_exit_when_parent_is_killed() -> TestResult {
     let dir = TempDir::new()?;
@@ -297,7 +300,7 @@ async fn applies_prefix_and_environment() -> TestResult {
     node.start()?;
     node.wait_ready().await?;
     assert!(fs::read_to_string(node.log_file())?.contains("prefix green"));
-    // The shell does not replace itself here, so the signal must also reach the process that it started.
+    // The shell does not exec here, so the signal must also reach its child process.
     node.kill().await?;
     assert!(node.get("/readyz").await.is_err());
     Ok(())

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 fn main() {
-    // The log of HEAD grows with every commit and checkout; without a repository there is nothing to watch.
+    // HEAD's reflog grows with every commit and checkout. Without a repository, there is nothing to
+    // watch.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"])
         && Path::new(&log).exists()
     {
@@ -12,7 +13,7 @@ fn main() {
     }
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-env-changed=ROOST_COMMIT");
-    // Set where the source is built without its repository, as in a container.
+    // Set when building without the repository, for example in a container.
     let from_env = std::env::var("ROOST_COMMIT").ok();
     let commit = from_env.or_else(|| git(&["rev-parse", "--short=12", "HEAD"]));
     println!(

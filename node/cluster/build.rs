@@ -1,13 +1,15 @@
-//! Rejects to link a RocksDB library that was compiled for a different version than the lockfile's.
+//! Prevents linking a RocksDB library that was built for a different version than the one in the
+//! lockfile.
 
 use std::path::PathBuf;
 
 const ROCKSDB_LIBRARY: &str = "ROCKSDB_LIB_DIR";
 const LOCKFILE: &str = "../../Cargo.lock";
 
-/// Checks the version of the RocksDB library. `cargo xtask` keeps libraries below `roost/rocksdb`, in directories whose
-/// names begin with the version, and `.cargo/rocksdb.toml` names one. After an update of RocksDB that library is
-/// outdated until xtask runs again, and linking it would cause obscure errors. Libraries elsewhere are not checked.
+/// Checks the version of the RocksDB library. `cargo xtask` caches libraries under `roost/rocksdb`,
+/// in directories whose names start with the version, and `.cargo/rocksdb.toml` points to one of
+/// them. After a RocksDB update, that library is stale until xtask runs again, and linking it would
+/// cause obscure errors. Libraries in other locations are not checked.
 fn main() {
     println!("cargo:rerun-if-env-changed={ROCKSDB_LIBRARY}");
     println!("cargo:rerun-if-changed={LOCKFILE}");
@@ -31,8 +33,7 @@ fn main() {
     ) && !key.starts_with(&format!("{version}-"))
     {
         println!(
-            "cargo::error=the lockfile needs librocksdb-sys {version}, and .cargo/rocksdb.toml names a library compiled \
-             for another version ({key}): run `cargo xtask rocksdb`, which compiles the new one once for this machine"
+            "cargo::error=the lockfile requires librocksdb-sys {version}, but .cargo/rocksdb.toml points to a library built for another version ({key}); run `cargo xtask rocksdb` to build the new one (once per machine)"
         );
     }
 }

@@ -5,15 +5,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = || {
         tonic_prost_build::configure()
             .bytes(".")
-            // Most messages have none of these.
+            // Boxed because most messages leave these fields unset.
             .boxed(".roost.v1.Send.relates_to")
             .boxed(".roost.v1.Envelope.relates_to")
             .boxed(".roost.v1.Send.last_removal")
     };
     let compile = |file| protox::compile([file], ["."]);
     config().compile_fds(compile("roost/accounts/v1/accounts.proto")?)?;
-    // Only sessions are numerous enough for their buffers to matter. This overwrites the code that
-    // the import above has generated.
+    // Only sessions are numerous enough for buffer size to matter. This overwrites the code that
+    // the previous call generated for the imported file.
     config()
         .codec_path("crate::codec::SmallBuffers")
         .compile_fds(compile("roost/v1/messaging.proto")?)?;

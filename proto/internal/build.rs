@@ -16,7 +16,8 @@ const FILES: &[&str] = &[
     "roost/peer/v1/peer.proto",
 ];
 
-/// The files that server reflection shows to clients. The others are for links between nodes and for the disk.
+/// Files exposed to clients through server reflection. The others define the peer protocol and the
+/// storage format.
 const CLIENT_FILES: &[&str] = &[
     "roost/v1/messaging.proto",
     "roost/accounts/v1/accounts.proto",
@@ -35,14 +36,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         .extern_path(".roost.v1", "::roost_api::v1")
         .extern_path(".roost.accounts.v1", "::roost_api::accounts")
-        // Large and rare. Otherwise every message between nodes would have their size.
+        // Boxed because they are large and rare, and would otherwise inflate every peer message.
         .boxed(".roost.peer.v1.ShardResponse.response.cluster")
         .boxed(".roost.peer.v1.ShardRequest.request.ephemeral")
         .boxed(".roost.peer.v1.Push.push.ephemeral")
-        // Most messages have none.
+        // Unset in most messages.
         .boxed(".roost.storage.v1.SendItem.relates_to")
         .boxed(".roost.storage.v1.SendItem.last_removal")
-        // Only services have one.
+        // Set only for service accounts.
         .boxed(".roost.storage.v1.User.webhook")
         .compile_fds(all)?;
     Ok(())

@@ -1,4 +1,5 @@
-//! `bench`: measures what Roost costs, with the binary of the same name. Everything is optimised as in a release.
+//! `bench`: runs the benchmarks through the `bench` binary. Everything is built with release
+//! optimizations.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,9 +9,10 @@ use anyhow::{Context, Result};
 use crate::workspace::{Workspace, run};
 use crate::{demo, packages};
 
-/// The profile of a release, so that the measured build is the shipped one.
+/// The release profile, so that the measured build is the one that ships.
 const PROFILE: &str = "release";
-/// The other systems, and strace, which counts their sync calls: a file, and the Debian package that contains it.
+/// The baseline systems, and strace to count their sync calls. Each entry is a file and the Debian
+/// package that provides it.
 const BASELINE_TOOLS: [(&str, &str); 6] = [
     ("/usr/sbin/nats-server", "nats-server"),
     ("/usr/sbin/nginx", "nginx"),
@@ -20,7 +22,7 @@ const BASELINE_TOOLS: [(&str, &str); 6] = [
     ("/usr/bin/strace", "strace"),
 ];
 
-/// The same for the tools that draw flame graphs.
+/// Tools that render flame graphs. Each entry is a file and the Debian package that provides it.
 const FLAME_GRAPH_TOOLS: [(&str, &str); 2] = [
     ("/usr/bin/perf", "linux-perf"),
     (
@@ -29,11 +31,11 @@ const FLAME_GRAPH_TOOLS: [(&str, &str); 2] = [
     ),
 ];
 
-/// Builds the binaries and measures. The options are those of `bench run`.
+/// Builds the binaries and runs the benchmarks. `options` are passed to `bench run`.
 ///
 /// # Errors
 ///
-/// When something does not build or cannot be installed, or a cluster or a generator fails.
+/// Fails if a build or installation fails, or if a cluster or load generator fails.
 pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     if options.iter().any(|option| option.starts_with("--table")) {
         let binaries = demo::build(workspace, &["bench"], &[])?;
@@ -50,11 +52,11 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
     packages::install_without_services(&missing)?;
     if options.contains(&"--tls") || options.contains(&"--peers") {
-        // It makes the certificate.
+        // OpenSSL generates the certificate.
         packages::ensure_openssl()?;
     }
-    // Only these packages are built, not the whole workspace as elsewhere: features of shared dependencies that only
-    // tests need are not shipped.
+    // Unlike other commands, this builds only these packages, so that shared dependencies do not
+    // get test-only features that are not shipped.
     let mut build = workspace.cargo();
     build.args(["build", "--locked", "--profile", PROFILE]);
     build.args(["--package", "roost", "--package", "roost-bench"]);
@@ -68,5 +70,5 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     if !options.contains(&"--data") {
         bench.arg("--data").arg(workspace.target.join("bench-data"));
     }
-    run(&mut bench).context("not everything was measured")
+    run(&mut bench).context("some benchmarks did not complete")
 }

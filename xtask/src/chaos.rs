@@ -1,4 +1,5 @@
-//! `chaos`: attacks a cluster with the binary of the same name, and installs the tools that it needs.
+//! `chaos`: injects faults into a cluster through the `chaos` binary, and installs the tools that
+//! it needs.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +9,8 @@ use anyhow::{Context, Result, ensure};
 use crate::workspace::{FEATURES, Workspace, output, run};
 use crate::{demo, next_level, packages, web};
 
-/// The tools that cause faults: the possible paths of a file (some are libraries), and the Debian package that contains it.
+/// Fault injection tools. Each entry has the candidate paths of a file (some are libraries) and the
+/// Debian package that provides it.
 const TOOLS: &[(&str, &str)] = &[
     ("/usr/sbin/nft", "nftables"),
     ("/usr/sbin/iptables-nft", "iptables"),
@@ -18,34 +20,37 @@ const TOOLS: &[(&str, &str)] = &[
     ("/usr/bin/unshare", "util-linux"),
 ];
 
-/// Whether nodes can have hosts of their own here. Some systems and containers forbid that to users without root.
+/// Returns whether each node can get its own network namespace. Some systems and containers allow
+/// that only for root.
 pub(crate) fn has_network_namespaces() -> bool {
     let mut unshare = Command::new("unshare");
     unshare.args(["--user", "--map-root-user", "--net", "--mount", "true"]);
     packages::is_root() || output(&mut unshare).is_ok()
 }
 
-/// Builds the binaries and runs the attack. The options are those of the chaos binary. The node itself causes some of the faults.
+/// Builds the binaries and runs the chaos test. `options` are passed to the `chaos` binary. The
+/// node itself injects some of the faults.
 ///
 /// # Errors
 ///
-/// When a missing tool cannot be installed, the SDK cannot be built, or the cluster broke a promise.
+/// Fails if a missing tool cannot be installed, the SDK does not build, or the cluster violates a
+/// guarantee.
 pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
-    run(&mut prepare(workspace, options)?).context("the cluster did not pass")
+    run(&mut prepare(workspace, options)?).context("the chaos test failed")
 }
 
-/// Plays the scenario `mixed-versions` with a program whose formats really differ.
+/// Runs the `mixed-versions` scenario with a binary whose formats actually differ.
 ///
 /// # Errors
 ///
-/// As [`run_with`], and when that program cannot be built.
+/// Fails in the same cases as [`run_with`], or if that binary does not build.
 pub(crate) fn upgrade(workspace: &Workspace, options: &[&str]) -> Result<()> {
     let mut chaos = prepare(
         workspace,
         &[&["--scenario", "mixed-versions"], options].concat(),
     )?;
     chaos.env("ROOST_NEXT_BIN", next_level::build(workspace)?);
-    run(&mut chaos).context("the upgrade did not pass")
+    run(&mut chaos).context("the upgrade test failed")
 }
 
 fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
@@ -53,9 +58,9 @@ fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
         packages::install(&missing_packages())?;
         ensure!(
             has_network_namespaces(),
-            "this system gives network namespaces only to root: run as root"
+            "network namespaces require root on this system: run as root"
         );
-        // One device of each run is the SDK.
+        // One device in each run uses the TypeScript SDK.
         web::build(workspace)?;
     }
     let binaries = demo::build(workspace, &["roost", "chaos"], &FEATURES)?;
@@ -64,7 +69,7 @@ fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     if !options.contains(&"--list") {
         chaos.env("PATH", packages::path_with_node(&workspace.target)?);
     }
-    // The matrix is a file of the checkout.
+    // The matrix file is in the checkout.
     chaos.current_dir(&workspace.root);
     let has_option = |name: &str| {
         let mut options = options.iter().map(|option| option.split('=').next());
@@ -79,11 +84,11 @@ fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     Ok(chaos)
 }
 
-/// The commit under test, with a mark if the checkout has uncommitted changes.
+/// Returns the commit under test, marked as dirty if the checkout has uncommitted changes.
 pub(crate) fn commit(workspace: &Workspace) -> Result<String> {
     let mut git = Command::new("git");
     git.args(["describe", "--always", "--dirty", "--exclude", "*"]);
-    output(git.current_dir(&workspace.root)).context("the commit under test")
+    output(git.current_dir(&workspace.root)).context("failed to determine the commit under test")
 }
 
 fn missing_packages() -> Vec<&'static str> {

@@ -1,7 +1,8 @@
-//! Everything that continuous integration runs. Checks that fail cheaply come first.
+//! All CI checks, ordered so that cheap failures come first.
 //!
-//! All checks can run on any machine. They compile in one profile and for the whole workspace, so that they share
-//! compiled code. A failed check does not stop the checks after it, but tests are left out when the build fails.
+//! The checks can run on any machine. They all compile the whole workspace in one profile, so they
+//! share build artifacts. A failed check does not stop later ones, but tests are skipped if the
+//! build fails.
 
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
@@ -18,25 +19,25 @@ use crate::packages::{
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, format_command, output, run};
 use crate::{chaos, dependencies, docs, fuzz, help, instruction_counts, next_level, rocksdb, web};
 
-/// The package whose tests start processes. Its directory has the same name.
+/// The package whose tests spawn processes. Its directory has the same name.
 const PROCESS_TESTS: &str = "chaos-tests";
-/// The suite in this package that takes too long for every day.
+/// The suite in that package that is too slow for everyday runs.
 const FULL_TESTS: &str = "full";
-/// The suite in this package that mounts file systems and attaches to other processes.
+/// The suite in that package that mounts file systems and attaches to other processes.
 const ROOT_TESTS: &str = "root";
 
-/// Tests of the node that are separate checks here, by the beginning of their names.
+/// Name prefixes of the node tests that run as separate checks.
 const SIMULATION: &str = "simulation::";
 const MUTATION_TESTS: &str = "mutation_tests::";
 
-/// Scenarios that together have every fault at least once. A test next to the scenarios makes sure of that.
+/// Scenarios that together cover every fault. A test next to the scenarios enforces this.
 const ALL_FAULTS: &str = "smoke,wan,kill-half,kill-minority+pair+triple,accounts,backup-restore+mixed-versions,membership";
 
-/// Those of them that need no root.
+/// The scenarios that do not require root.
 const ROOTLESS_FAULTS: &str =
     "rootless,wan,kill-half,kill-minority,accounts,backup-restore+mixed-versions,membership";
 
-/// How long libFuzzer runs for each target in the full run. The unit tests play fixed inputs in every run.
+/// libFuzzer run time per target in a full run. The unit tests run fixed inputs in every run.
 const FUZZ_SECONDS: u64 = 30;
 
 /// Environment variable with the seed of randomized tests. `.cargo/config.toml` sets the default.
@@ -52,9 +53,9 @@ struct CheckResult {
 ///
 /// # Errors
 ///
-/// When the checkout cannot be read. A failed check is not an error.
+/// Fails if the checkout cannot be read. A failed check is not an error.
 pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
-    // A plain `cargo build` before any xtask has compiled it.
+    // A plain `cargo build` before the first xtask run may already have compiled RocksDB.
     let rocksdb_builds = rocksdb::completed_builds(&workspace.target).len();
     let seed = full.then(random_seed);
     print_seed(seed);
@@ -63,9 +64,7 @@ pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
             run(workspace.cargo().args(["fmt", "--all", "--check"]))
         }),
         check("dependencies", || dependencies::audit(workspace)),
-        check("example of a changed format", || {
-            next_level::check(workspace)
-        }),
+        check("format change example", || next_level::check(workspace)),
         check("lints", || lints(workspace)),
     ];
     let build = check("build", || build(workspace));
@@ -102,7 +101,7 @@ pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
         let compiled = rocksdb::completed_builds(&workspace.target).len();
         anyhow::ensure!(
             compiled <= rocksdb_builds,
-            "RocksDB was compiled again: does .cargo/config.toml include .cargo/rocksdb.toml?"
+            "RocksDB was recompiled: check that .cargo/config.toml includes .cargo/rocksdb.toml"
         );
         Ok(())
     }));
@@ -118,7 +117,7 @@ fn random_seed() -> u64 {
 
 fn print_seed(seed: Option<u64>) {
     if let Some(seed) = seed {
-        println!("random seed {seed}; repeat a test with {SEED_VARIABLE}={seed}");
+        println!("random seed {seed}; reproduce a test with {SEED_VARIABLE}={seed}");
     }
 }
 
@@ -165,7 +164,7 @@ fn print_summary(results: &[CheckResult]) {
     println!("{} checks in {}", results.len(), format_duration(total));
 }
 
-/// A duration for people: `4 min 09 s`.
+/// Formats a duration for display, such as `4 min 09 s`.
 fn format_duration(duration: Duration) -> String {
     match (duration.as_secs() / 60, duration.as_secs() % 60) {
         (0, _) => format!("{:.1} s", duration.as_secs_f64()),
@@ -185,7 +184,8 @@ fn lints(workspace: &Workspace) -> Result<()> {
     ]))
 }
 
-/// Builds all targets, including tests, so that the binary has exactly the same dependencies as the tests.
+/// Builds all targets, including tests, so that the binary has exactly the same dependencies as the
+/// tests.
 fn build(workspace: &Workspace) -> Result<()> {
     let mut build = workspace_command(workspace, "build");
     build.args(FEATURES);
@@ -205,7 +205,7 @@ fn documentation_tests(workspace: &Workspace) -> Result<()> {
     run(tests.args(["--profile", PROFILE, "--doc"]))
 }
 
-/// Runs 300 fixed seeds, or 1,000 that start at the random seed of a full run.
+/// Runs 300 fixed seeds or, in a full run, 1,000 seeds starting at the random seed.
 fn simulation(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
     let (first, last) = seed.map_or((1, 300), |seed| (seed, seed + 999));
     let seeds = format!("{first}-{last}");
@@ -214,8 +214,9 @@ fn simulation(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
     node_tests(workspace, SIMULATION, &[seeds])
 }
 
-/// Runs the node's tests with such names one after the other, and shows their output: they start processes of their
-/// own, and count. Fails if there are no such tests, because a changed name would otherwise look like passed tests.
+/// Runs the node tests that match `filter` serially and shows their output, because they spawn
+/// their own processes and report counts. Fails if none match, so that a renamed test does not look
+/// like a pass.
 fn node_tests(workspace: &Workspace, filter: &str, variables: &[(&str, &str)]) -> Result<()> {
     let tests = || {
         let mut tests = workspace_command(workspace, "test");
@@ -224,7 +225,7 @@ fn node_tests(workspace: &Workspace, filter: &str, variables: &[(&str, &str)]) -
         tests
     };
     let listing = output(tests().arg("--list"))?;
-    anyhow::ensure!(listing.contains(": test"), "there are no tests {filter}");
+    anyhow::ensure!(listing.contains(": test"), "no tests match {filter}");
     let mut tests = tests();
     tests
         .args(["--include-ignored", "--nocapture", "--test-threads=1"])
@@ -232,8 +233,8 @@ fn node_tests(workspace: &Workspace, filter: &str, variables: &[(&str, &str)]) -
     run(&mut tests)
 }
 
-/// Fails if there are no such tests, because a missing suite must not look like one that passed.
-/// Only a full run has a `seed`.
+/// Runs the process tests. Fails if there are none, so that a missing suite does not look like a
+/// pass. Only a full run has a `seed`.
 fn process_tests(
     workspace: &Workspace,
     mut integration: Vec<String>,
@@ -252,7 +253,7 @@ fn process_tests(
     }
     anyhow::ensure!(
         !integration.is_empty(),
-        "there are no tests in {PROCESS_TESTS}/tests"
+        "no tests found in {PROCESS_TESTS}/tests"
     );
     let mut tests = tests(workspace);
     tests.envs(seed.map(|seed| (SEED_VARIABLE, seed.to_string())));
@@ -262,11 +263,11 @@ fn process_tests(
     run(select_suites(&mut tests, &integration))
 }
 
-/// Every fault with a fixed seed; in the full run all again, for longer and with another seed, and an upgrade that
-/// changes formats. Without root only the faults that do not need it.
+/// Runs every fault with a fixed seed. A full run repeats them for longer with another seed, and
+/// adds an upgrade that changes formats. Without root, only the faults that do not require it run.
 fn chaos_tests(workspace: &Workspace, full: bool) -> Result<()> {
     if !chaos::has_network_namespaces() {
-        println!("not run: this system gives network namespaces only to root; run as root");
+        println!("skipped: network namespaces require root on this system; run as root");
         return Ok(());
     }
     let run_scenarios = |scenarios, seed, hold| {
@@ -274,7 +275,7 @@ fn chaos_tests(workspace: &Workspace, full: bool) -> Result<()> {
         chaos::run_with(workspace, &args)
     };
     if !is_root() {
-        println!("not run: faults that mount disks or limit memory; run as root");
+        println!("skipped: faults that mount disks or limit memory; run as root");
         return run_scenarios(ROOTLESS_FAULTS, "1", "2");
     }
     run_scenarios(ALL_FAULTS, "1", "2")?;
@@ -286,11 +287,11 @@ fn chaos_tests(workspace: &Workspace, full: bool) -> Result<()> {
     }
 }
 
-/// Whether a suite can run. A suite that is left out is named, and counts nowhere as passed.
+/// Returns whether a suite can run. A skipped suite is reported and never counts as passed.
 fn can_run(name: &str, full: bool, root: bool) -> bool {
     match name {
-        FULL_TESTS if !full => println!("not run: {name}, which takes long; add --full"),
-        ROOT_TESTS if !root => println!("not run: {name}, which mounts file systems; run as root"),
+        FULL_TESTS if !full => println!("skipped: {name}, which is slow; add --full"),
+        ROOT_TESTS if !root => println!("skipped: {name}, which mounts file systems; run as root"),
         _ => return true,
     }
     false
@@ -304,7 +305,7 @@ fn select_suites<'a>(tests: &'a mut Command, integration: &[String]) -> &'a mut 
     tests
 }
 
-/// The test runner: nextest where it is installed, otherwise cargo's own.
+/// Returns the test command: nextest if it is installed, otherwise `cargo test`.
 fn tests(workspace: &Workspace) -> Command {
     if has_nextest(workspace) {
         let mut nextest = workspace.cargo();
@@ -341,7 +342,7 @@ fn workspace_command(workspace: &Workspace, command: &str) -> Command {
     cargo
 }
 
-/// Integration tests of every other package.
+/// Returns the integration tests of all other packages.
 fn other_integration_tests(workspace: &Workspace) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for package in directories(&workspace.root)? {
@@ -352,7 +353,8 @@ fn other_integration_tests(workspace: &Workspace) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// The integration tests of a package, as cargo finds them: `tests/NAME.rs` and `tests/NAME/main.rs`.
+/// Returns the integration tests of a package, discovered as cargo does: `tests/NAME.rs` and
+/// `tests/NAME/main.rs`.
 fn integration_tests(package: &Path) -> Result<Vec<String>> {
     let tests = package.join("tests");
     if !tests.exists() {

@@ -1,4 +1,4 @@
-//! `up` and `demo`: a cluster to try out.
+//! `up` and `demo`: a local cluster for trying out Roost.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -8,13 +8,15 @@ use anyhow::{Context, Result, bail};
 
 use crate::workspace::{PROFILE, Workspace, run};
 
-/// The binaries for a first run. `chaos` and `bench` are built when they are needed.
+/// Binaries needed for a first run. `chaos` and `bench` are built on demand.
 const DEMO_BINARIES: [&str; 2] = ["roost", "demo"];
 
-/// Builds these binaries of the workspace and returns their directory. `options` are further arguments for cargo.
+/// Builds these workspace binaries and returns their directory. `options` are extra arguments for
+/// cargo.
 ///
-/// Cargo compiles shared dependencies with the features that the chosen packages need. So the whole workspace is always
-/// chosen: with fewer packages the next command would compile some dependencies again.
+/// Cargo unifies the features of shared dependencies across the selected packages. This always
+/// selects the whole workspace, because with fewer packages the next command would recompile some
+/// dependencies.
 pub(crate) fn build(workspace: &Workspace, binaries: &[&str], options: &[&str]) -> Result<PathBuf> {
     let mut cargo = workspace.cargo();
     cargo.args(["build", "--locked", "--workspace", "--profile", PROFILE]);
@@ -33,19 +35,18 @@ pub(crate) fn demo(workspace: &Workspace) -> Result<()> {
         .context("the demo failed")
 }
 
-/// Replaces this process by `roost dev`, which serves the chat in the directory `web`.
+/// Replaces this process with `roost dev`, which serves the web app from the `web` directory.
 pub(crate) fn dev(workspace: &Workspace, options: &[&str]) -> Result<()> {
     let roost = build(workspace, &DEMO_BINARIES, &[])?.join("roost");
     let path = roost.display();
-    // `roost dev` prints the commands to type itself, because it knows its ports and directory.
+    // `roost dev` prints the example commands itself, because it knows its ports and directory.
     println!(
-        "\nNow a cluster of three nodes runs here until Ctrl-C. The commands that it prints need this first:\n\n  \
-         alias roost={path}\n"
+        "\nStarting a three-node cluster; press Ctrl-C to stop it. To use the commands that it prints, first run:\n\n  alias roost={path}\n"
     );
     let error = Command::new(&roost)
         .arg("dev")
         .args(options)
         .current_dir(&workspace.root)
         .exec();
-    bail!("cannot start {path}: {error}")
+    bail!("failed to start {path}: {error}")
 }

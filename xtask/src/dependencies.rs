@@ -1,8 +1,9 @@
-//! The review of the dependencies, as far as it needs no network service.
+//! Offline dependency audit.
 //!
-//! Every package that is built on this platform must have an accepted licence. Packages whose types or sockets are shared must
-//! exist in only one version. Tests must not need other features than binaries. Every dependency that the workspace names must be
-//! used ([`unused`]). Security advisories are not checked here: CONTRIBUTING says what to run for them.
+//! Every package built on this platform must have an accepted license. Packages whose types or
+//! sockets are shared must have only one version. Tests must not need different features than
+//! binaries. Every dependency that the workspace declares must be used ([`unused`]). Security
+//! advisories are not checked here; see CONTRIBUTING for the command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,18 +12,20 @@ use anyhow::{Result, bail};
 use crate::workspace::{Workspace, output};
 use crate::{licence, unused};
 
-/// The kinds of dependencies from which the tests and binaries of this platform are built.
+/// Dependency kinds from which this platform's tests and binaries are built.
 const EDGES: &str = "normal,build,dev";
-/// Packages of which one program must not contain two versions: that would be two runtimes, two wire formats or two stores.
+/// Packages of which a binary must not contain two versions, which would mean two runtimes, wire
+/// formats or stores.
 const SINGLE_VERSION: [&str; 8] = [
     "bytes", "hyper", "openraft", "prost", "rocksdb", "rustls", "tokio", "tonic",
 ];
 
-/// Reviews the dependencies of all packages, including those of build scripts and tests, and prints their number.
+/// Audits the dependencies of all packages, including those of build scripts and tests, and prints
+/// their count.
 ///
 /// # Errors
 ///
-/// Names each package that does not pass.
+/// Fails with a list of the packages that violate a rule.
 pub(crate) fn audit(workspace: &Workspace) -> Result<()> {
     let packages = packages(workspace)?;
     let mut violations = find_violations(&packages);
@@ -34,7 +37,7 @@ pub(crate) fn audit(workspace: &Workspace) -> Result<()> {
     ));
     if violations.is_empty() {
         println!(
-            "{} packages: licences accepted, none of {} twice, none unused",
+            "{} packages: all licenses accepted, no duplicates of {}, none unused",
             packages.len(),
             SINGLE_VERSION.join(", ")
         );
@@ -43,14 +46,14 @@ pub(crate) fn audit(workspace: &Workspace) -> Result<()> {
     bail!("{}", violations.join("\n"))
 }
 
-/// A package as `cargo tree` names it, and its licence.
+/// Packages as named by `cargo tree`, each with its license or features.
 type Packages = BTreeSet<(String, String)>;
 
 fn packages(workspace: &Workspace) -> Result<Packages> {
     tree(workspace, EDGES, "{p}|{l}")
 }
 
-/// Each package with the features that it is compiled with; one entry for each set of features.
+/// Returns each package with its enabled features, with one entry per distinct feature set.
 fn features(workspace: &Workspace, edges: &str) -> Result<Packages> {
     tree(workspace, edges, "{p}|{f}")
 }
@@ -72,8 +75,8 @@ fn tree(workspace: &Workspace, edges: &str, format: &str) -> Result<Packages> {
         .collect())
 }
 
-/// Packages that tests compile with other features than binaries do. A build of both compiles these packages twice, and
-/// everything that depends on them.
+/// Reports packages that are compiled with different features for tests than for binaries. Building
+/// both compiles these packages and all their dependents twice.
 fn feature_mismatches(in_binaries: &Packages, in_all: &Packages) -> Vec<String> {
     let names: BTreeSet<&String> = in_binaries.iter().map(|(package, _)| package).collect();
     let differing = in_binaries.symmetric_difference(in_all);
@@ -90,7 +93,7 @@ fn find_violations(packages: &Packages) -> Vec<String> {
         .iter()
         .filter(|(_, expression)| !licence::is_accepted(expression));
     let rejected = rejected
-        .map(|(package, expression)| format!("{package}: licence {expression:?} is not accepted"));
+        .map(|(package, expression)| format!("{package}: license {expression:?} is not accepted"));
     rejected.chain(duplicate_versions(packages)).collect()
 }
 

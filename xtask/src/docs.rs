@@ -1,4 +1,4 @@
-//! The documentation: every link in it leads somewhere, and every command in it exists, with its options.
+//! Documentation checks: every link resolves, and every command and option exists.
 
 use std::fs;
 use std::path::Path;
@@ -9,11 +9,11 @@ use anyhow::{Context, Result, ensure};
 use crate::workspace::{Workspace, output};
 use crate::{USAGE, help};
 
-/// Checks all pages of the checkout.
+/// Checks all Markdown files in the checkout.
 ///
 /// # Errors
 ///
-/// Names every link and command that is wrong.
+/// Fails with a list of all broken links and invalid commands.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let mut list = Command::new("git");
     list.args(["ls-files", "*.md"]).current_dir(&workspace.root);
@@ -34,13 +34,13 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     }
     ensure!(
         problems.is_empty(),
-        "wrong links or commands:\n{}",
+        "broken links or invalid commands:\n{}",
         problems.join("\n")
     );
     Ok(())
 }
 
-/// The targets of links to other pages and files.
+/// Returns the targets of links to other pages and files.
 fn links(text: &str) -> impl Iterator<Item = &str> {
     let targets = text
         .split("](")
@@ -60,7 +60,7 @@ fn is_valid_link(page: &Path, link: &str) -> bool {
     target.exists() && (anchor.is_empty() || has_anchor())
 }
 
-/// The anchors of headings, as GitHub makes them.
+/// Returns the heading anchors, as GitHub generates them.
 fn anchors(text: &str) -> impl Iterator<Item = String> {
     let titles = text.lines().filter(|line| line.starts_with('#'));
     titles.map(|title| {
@@ -72,7 +72,7 @@ fn anchors(text: &str) -> impl Iterator<Item = String> {
     })
 }
 
-/// The words after a program's name, wherever a page calls it.
+/// Returns the arguments of every invocation of `binary` in `text`.
 fn commands<'a>(text: &'a str, binary: &'a str) -> impl Iterator<Item = &'a str> {
     let occurrences = text.lines().flat_map(move |line| {
         line.match_indices(binary)
@@ -87,19 +87,21 @@ fn commands<'a>(text: &'a str, binary: &'a str) -> impl Iterator<Item = &'a str>
         let args = call[binary.len()..]
             .split(['`', '|', '>', '#', ')'])
             .next()?;
-        // `COMMAND` stands for any.
+        // Skip placeholders such as `COMMAND`.
         (is_invocation && args.starts_with(char::is_lowercase)).then_some(args.trim())
     })
 }
 
-/// Whether `roost` knows the command and its options. With `--help` it does nothing. `PHONE` and `$GROUP` stand for a value.
+/// Whether `roost` accepts the command and its options. Appending `--help` prevents it from
+/// running. `PHONE` and `$GROUP` are placeholders for values.
 fn is_valid_roost_command(roost: &Path, args: &str) -> bool {
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("\"$0\" {} --help", args.to_lowercase())]);
     output(shell.arg(roost).env("group", "friends")).is_ok()
 }
 
-/// The same for `cargo xtask`. What follows `--` is for another program.
+/// Whether `cargo xtask` accepts the command and its options. Arguments after `--` belong to
+/// another binary and are ignored.
 fn is_valid_xtask_command(args: &str) -> bool {
     let mut args = args.split(" -- ").next().unwrap_or_default().split(' ');
     let command = args.next().unwrap_or_default();

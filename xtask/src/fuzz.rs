@@ -1,7 +1,8 @@
-//! `fuzz`: libFuzzer searches for inputs that make a decoder panic.
+//! `fuzz`: uses libFuzzer to search for inputs that make a decoder panic.
 //!
-//! The package `fuzz` has the targets. Its test plays some inputs without libFuzzer in every `cargo xtask test`. Here the
-//! workspace's own packages are compiled again, with coverage counters (`fuzz/rustc.sh`); dependencies and RocksDB are not.
+//! The targets are in the `fuzz` package, whose test runs some inputs without libFuzzer on every
+//! `cargo xtask test`. This command recompiles the workspace's own packages with coverage
+//! instrumentation (`fuzz/rustc.sh`), but not dependencies or RocksDB.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -11,12 +12,12 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::workspace::{PROFILE, Workspace, output, run};
 
-/// How long each target runs by default.
+/// Default run time per target.
 const DEFAULT_SECONDS: u64 = 60;
-/// The line of libFuzzer that tells how many inputs it has tried.
+/// Prefix of the libFuzzer output line that reports the number of inputs tried.
 const INPUT_COUNT_PREFIX: &str = "stat::number_of_executed_units:";
-/// libFuzzer's options: it also follows how close compared values are, and has limits for the length of an input in bytes, for
-/// memory in MiB and for the time of an input in seconds.
+/// Options for libFuzzer: value profiling, and limits on input length (bytes), memory (MiB) and
+/// time per input (seconds).
 const LIBFUZZER_OPTIONS: [&str; 4] = [
     "-max_len=4096",
     "-use_value_profile=1",
@@ -24,11 +25,11 @@ const LIBFUZZER_OPTIONS: [&str; 4] = [
     "-timeout=60",
 ];
 
-/// Runs one target or all, as the options say.
+/// Runs one target or all of them, depending on `options`.
 ///
 /// # Errors
 ///
-/// When an input makes a target panic. The error names its file.
+/// Fails if an input makes a target panic. The error points to the input file.
 pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     let (seconds, target) = match options {
         ["--seconds", seconds, rest @ ..] => (seconds.parse()?, rest),
@@ -44,15 +45,15 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     }
 }
 
-/// Runs each target for some seconds. A failure does not stop the targets after it.
+/// Runs each target for `seconds`. A failure does not stop the remaining targets.
 ///
 /// # Errors
 ///
-/// As [`run_with`].
+/// See [`run_with`].
 pub(crate) fn run_all(workspace: &Workspace, seconds: u64) -> Result<()> {
     let binary = build(workspace)?;
     let targets = output(&mut Command::new(&binary))?;
-    ensure!(!targets.is_empty(), "there are no targets");
+    ensure!(!targets.is_empty(), "no fuzz targets found");
     let mut failures = Vec::new();
     for target in targets.lines() {
         if let Err(error) = run_target(workspace, &binary, target, seconds) {
@@ -77,8 +78,8 @@ fn build(workspace: &Workspace) -> Result<std::path::PathBuf> {
     Ok(workspace.binaries().join("fuzz"))
 }
 
-/// Everything of a target is in `fuzz/TARGET` in the target directory: the inputs that reached new code, which the next run
-/// begins with, those that failed, and the log.
+/// Runs one target. Its corpus (which seeds the next run), failing inputs and log are stored in
+/// `fuzz/TARGET` in the target directory.
 fn run_target(workspace: &Workspace, binary: &Path, target: &str, seconds: u64) -> Result<()> {
     let directory = workspace.target.join("fuzz").join(target);
     fs::create_dir_all(&directory)?;
@@ -105,7 +106,7 @@ fn run_target(workspace: &Workspace, binary: &Path, target: &str, seconds: u64) 
         .skip_while(|line| !line.contains("panicked at"));
     let panic: Vec<&str> = panic.take(3).collect();
     bail!(
-        "{target} failed: {}\nThe input is the newest file in {}; the log is beside it",
+        "{target} failed: {}\nThe input is the newest file in {}, next to the log",
         panic.join(" "),
         directory.display()
     )

@@ -1,7 +1,7 @@
-//! `--help` of every command, without compiling anything.
+//! Provides `--help` for every command without compiling anything.
 //!
-//! Some commands pass their options to a binary that takes minutes to build. The help texts of these binaries are
-//! stored in `xtask/help`, and [`check`] compares them with what the binaries print.
+//! Some commands forward their options to a binary that takes minutes to build. Those binaries'
+//! help texts are stored in `xtask/help`, and [`check`] verifies that they are up to date.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,8 @@ use anyhow::{Result, ensure};
 
 use crate::workspace::{Workspace, format_command, output};
 
-/// Commands whose options are those of a binary: the binary with its subcommand, and what it prints.
+/// Commands that forward their options to a binary: the command name, the binary and its
+/// subcommand, and the help text.
 const HELP_TEXTS: [(&str, &[&str], &str); 3] = [
     ("chaos", &["chaos"], include_str!("../help/chaos.txt")),
     (
@@ -25,42 +26,39 @@ const HELP_TEXTS: [(&str, &[&str], &str); 3] = [
     ),
 ];
 
-/// Whether a command line asks for help instead of work.
+/// Whether the command line requests help.
 pub(crate) fn is_requested(command: &str, options: &[&str]) -> bool {
     let is_help_flag = |arg: &&str| matches!(*arg, "--help" | "-h");
     command == "help" || is_help_flag(&command) || options.iter().any(is_help_flag)
 }
 
-/// The help of a command that has options of its own.
+/// Returns the help text of a command that has its own options.
 pub(crate) fn text_for(command: &str) -> Option<&'static str> {
     let text = HELP_TEXTS.iter().find(|(name, ..)| *name == command);
     text.map(|(.., text)| text.trim_end())
 }
 
-/// Compares the stored texts with what the binaries in the target directory print.
+/// Compares the stored help texts with the output of the binaries in the target directory.
 ///
 /// # Errors
 ///
-/// Names the command that writes the text again.
+/// Fails if a text is stale. The error includes the command to regenerate it.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     for (name, args, text) in HELP_TEXTS {
         let binary = workspace.binaries().join(args[0]);
-        // Without a terminal the lines have the same width everywhere.
+        // Without a terminal, the line width is the same on every machine.
         let mut help = Command::new(&binary);
         help.args(&args[1..]).arg("--help").env_remove("COLUMNS");
         let file = Path::new("xtask/help").join(name).with_extension("txt");
         ensure!(
             output(&mut help)? == text,
-            "{} differs from the help of {name}; type: {} > {}",
+            "{} does not match the help output of {name}; run: {} > {}",
             file.display(),
             format_command(&help).replacen(args[0], &binary.display().to_string(), 1),
             file.display()
         );
     }
-    println!(
-        "{} help texts are the same as those of the binaries",
-        HELP_TEXTS.len()
-    );
+    println!("{} help texts are up to date", HELP_TEXTS.len());
     Ok(())
 }
 

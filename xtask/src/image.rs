@@ -1,4 +1,4 @@
-//! `image`: the container image of `deploy/Containerfile`, by buildah, podman or docker.
+//! `image`: builds the container image from `deploy/Containerfile` with buildah, podman or docker.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -10,19 +10,20 @@ use anyhow::{Context, Result, bail};
 use crate::chaos::commit;
 use crate::workspace::{Workspace, output, run};
 
-/// Tools with the same options, and what each answers only where it can build.
+/// Build tools with compatible options, each with a subcommand that succeeds only if the tool can
+/// build.
 const TOOLS: [(&str, &str); 3] = [("buildah", "info"), ("podman", "info"), ("docker", "info")];
-/// The base that stands for this machine's own files, and the image that is made for it.
+/// The `--base` value that selects this machine's own files, and the image created for it.
 const HOST: &str = "host";
 const HOST_IMAGE: &str = "localhost/roost-host";
-/// What a compiler needs of them.
+/// Host directories that the compiler needs.
 const HOST_DIRECTORIES: [&str; 3] = ["/usr", "/etc", "/var/lib"];
 
-/// Builds the image; `options` are `--base IMAGE`, `--profile PROFILE` and `--tag TAG`.
+/// Builds the image. `options` are `--base IMAGE`, `--profile PROFILE` and `--tag TAG`.
 ///
 /// # Errors
 ///
-/// When no tool is there, an option is unknown, or the build fails.
+/// Fails if no build tool is available, an option is unknown, or the build fails.
 pub(crate) fn build(workspace: &Workspace, options: &[&str]) -> Result<()> {
     let (mut base, mut profile, mut tag) = (None, "release", "roost:dev");
     for option in options.chunks(2) {
@@ -30,7 +31,7 @@ pub(crate) fn build(workspace: &Workspace, options: &[&str]) -> Result<()> {
             ["--base", image] => base = Some(image),
             ["--profile", name] => profile = name,
             ["--tag", name] => tag = name,
-            _ => bail!("{} is no option of `image`", option.join(" ")),
+            _ => bail!("unknown option for `image`: {}", option.join(" ")),
         }
     }
     let tool = find_build_tool()?;
@@ -57,16 +58,16 @@ fn find_build_tool() -> Result<&'static str> {
     let works =
         |(tool, probe): &&(&'static str, &str)| output(Command::new(tool).arg(probe)).is_ok();
     let found = TOOLS.iter().find(works);
-    let (tool, _) = found.context("none of buildah, podman and docker works here")?;
+    let (tool, _) = found.context("no working buildah, podman or docker found")?;
     Ok(tool)
 }
 
-/// Compiles with this machine's own tools and target directory, where no registry has a base image: its directories are
-/// mounted into an empty image.
+/// Configures the build to use this machine's toolchain and target directory by mounting them into
+/// an empty image. Useful when no registry provides a base image.
 fn use_host_toolchain(workspace: &Workspace, tool: &str, build: &mut Command) -> Result<()> {
     if tool == "docker" {
         bail!(
-            "docker mounts no directories into a build: install buildah or podman, or name an image"
+            "docker cannot mount directories into a build: install buildah or podman, or specify a base image"
         );
     }
     let home = env::var("HOME").context("HOME is not set")?;
@@ -77,7 +78,7 @@ fn use_host_toolchain(workspace: &Workspace, tool: &str, build: &mut Command) ->
         env::var("PATH")?
     );
     create_base_context(&root, &variables)
-        .with_context(|| format!("cannot make {}", root.display()))?;
+        .with_context(|| format!("cannot create {}", root.display()))?;
     run(Command::new(tool)
         .args(["build", "--tag", HOST_IMAGE])
         .arg(&root))?;

@@ -1,8 +1,9 @@
-//! `counts`: compares how many instructions the hot paths take with the committed figures.
+//! `counts`: compares the instruction counts of the hot paths with the committed baselines.
 //!
-//! A scene is a test in a module `counted`: one thread, a store in memory, always the same work. valgrind runs it and
-//! counts the instructions inside its `count_instructions`. The count is the same however busy the machine is. So it
-//! shows a change of a few percent, which a measurement of time would not.
+//! A benchmark is a test in an `instruction_counts` module: single-threaded, with an in-memory
+//! store and a fixed workload. valgrind runs it and counts the instructions executed inside
+//! `count_instructions`. The count does not depend on machine load, so it reveals changes of a few
+//! percent that timing would miss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env::consts::ARCH;
@@ -15,37 +16,39 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::packages;
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, output};
 
-/// The file with the figures, in the checkout.
+/// Path of the baseline file, relative to the checkout.
 const BASELINE_FILE: &str = "node/instruction-counts.txt";
-/// The architecture of the figures. Other processors have other instructions.
+/// Architecture of the baselines. Other CPUs have different instruction sets.
 const BASELINE_ARCH: &str = "x86_64";
-/// Part of the name of every scene.
+/// Substring of every benchmark's name.
 const BENCHMARK_MARKER: &str = "::instruction_counts::";
-/// How much a scene may differ from its figure, in percent.
+/// Allowed deviation from the baseline, in percent.
 const TOLERANCE: f64 = 5.0;
-/// The same if the figures are from another compiler, which translates everything a little differently.
+/// Allowed deviation if the baselines come from another compiler, which generates slightly
+/// different code.
 const OTHER_COMPILER_TOLERANCE: f64 = 25.0;
 
-/// Turns off work that the allocator does at certain times and so not always in the same place: it gives back pages,
-/// and checks its caches after a number of bytes.
+/// Disables periodic allocator work that would make counts nondeterministic: releasing pages, and
+/// collecting its caches after a number of bytes.
 const DETERMINISTIC_MALLOC_CONF: &str =
     "dirty_decay_ms:-1,muzzy_decay_ms:-1,tcache_gc_incr_bytes:1099511627776";
 
-/// Instructions by scene.
+/// Instruction counts by benchmark.
 type Counts = BTreeMap<String, u64>;
 
-/// Counts all scenes and compares them with their figures.
+/// Runs all benchmarks and compares them with their baselines.
 ///
 /// # Errors
 ///
-/// When a scene takes too many more instructions than its figure, has no figure, or fails.
+/// Fails if a benchmark exceeds its baseline by more than the tolerance, has no baseline, or fails
+/// to run.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let Some(current) = count_all(workspace)? else {
         return Ok(());
     };
     let path = workspace.root.join(BASELINE_FILE);
     let baselines = fs::read_to_string(path).with_context(|| {
-        format!("cannot read {BASELINE_FILE}; `cargo xtask counts --accept` makes it")
+        format!("cannot read {BASELINE_FILE}; create it with `cargo xtask counts --accept`")
     })?;
     let (compiler, baselines) = parse(&baselines)?;
     let current_compiler = compiler_version()?;
@@ -53,7 +56,7 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     if compiler != current_compiler {
         tolerance = OTHER_COMPILER_TOLERANCE;
         println!(
-            "NOT COMPARED CLOSELY: {BASELINE_FILE} is from {compiler}, and this is {current_compiler}. Only {tolerance}% more fails."
+            "LOOSE COMPARISON: {BASELINE_FILE} was generated with {compiler}, but this is {current_compiler}. Only increases above {tolerance}% fail."
         );
     }
     let Comparison { table, failures } = compare(&baselines, &current, tolerance);
@@ -62,18 +65,17 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
         return Ok(());
     }
     bail!(
-        "{}\n`callgrind_annotate {}/SCENE` shows where. To accept the change: `cargo xtask counts --accept`, and commit {BASELINE_FILE} \
-         with the reason",
+        "{}\nRun `callgrind_annotate {}/BENCHMARK` for details. To accept the change, run `cargo xtask counts --accept` and commit {BASELINE_FILE} with an explanation",
         failures.join("\n"),
         profile_dir(workspace).display()
     )
 }
 
-/// Counts all scenes and writes the counts as their figures.
+/// Runs all benchmarks and saves the counts as the new baselines.
 ///
 /// # Errors
 ///
-/// When a scene fails, or the file cannot be written.
+/// Fails if a benchmark fails or the file cannot be written.
 pub(crate) fn accept(workspace: &Workspace) -> Result<()> {
     let Some(current) = count_all(workspace)? else {
         return Ok(());
@@ -87,14 +89,14 @@ pub(crate) fn accept(workspace: &Workspace) -> Result<()> {
     );
     fs::write(path, format_baselines(&compiler_version()?, &current))
         .with_context(|| format!("cannot write {BASELINE_FILE}"))?;
-    println!("{BASELINE_FILE} is written; commit it");
+    println!("wrote {BASELINE_FILE}; commit it");
     Ok(())
 }
 
-/// Counts all scenes. On a processor without figures it prints a note and returns `None`.
+/// Runs all benchmarks. On an architecture without baselines, prints a note and returns `None`.
 fn count_all(workspace: &Workspace) -> Result<Option<Counts>> {
     if ARCH != BASELINE_ARCH {
-        println!("not run: counts, which has figures only for {BASELINE_ARCH}");
+        println!("not run: counts, which has baselines only for {BASELINE_ARCH}");
         return Ok(None);
     }
     let found = output(Command::new("valgrind").arg("--version")).is_ok();
@@ -110,11 +112,12 @@ fn count_all(workspace: &Workspace) -> Result<Option<Counts>> {
             counts.insert(benchmark.to_owned(), count.context(benchmark.to_owned())?);
         }
     }
-    ensure!(!counts.is_empty(), "there are no tests {BENCHMARK_MARKER}");
+    ensure!(!counts.is_empty(), "no tests match {BENCHMARK_MARKER}");
     Ok(Some(counts))
 }
 
-/// The programs that may contain scenes: unit tests, and the node's other tests. They exist already if everything was built.
+/// Builds and returns the test binaries that may contain benchmarks: unit tests and the node's
+/// integration tests. They already exist after a full build.
 fn test_binaries(workspace: &Workspace) -> Result<Vec<PathBuf>> {
     let mut build = workspace.cargo();
     build
@@ -128,13 +131,13 @@ fn test_binaries(workspace: &Workspace) -> Result<Vec<PathBuf>> {
         let (_, rest) = line.split_once(r#""executable":""#)?;
         rest.split('"').next().map(PathBuf::from)
     });
-    // Binaries that are built for tests are one directory above.
+    // Regular binaries built for the tests are one directory up.
     let tests =
         binaries.filter(|path| path.parent().is_some_and(|parent| parent.ends_with("deps")));
     Ok(tests.collect())
 }
 
-/// The directory for the profile of each scene, which is kept until the next run.
+/// Returns the directory for the benchmarks' callgrind profiles, which are kept until the next run.
 fn profile_dir(workspace: &Workspace) -> PathBuf {
     workspace.target.join("counts")
 }
@@ -155,7 +158,7 @@ fn count(binary: &Path, benchmark: &str, profile: &Path) -> Result<u64> {
     let total = total.and_then(|total| total.trim().parse().ok());
     total
         .filter(|&total| total > 0)
-        .context("nothing was counted: does it call count_instructions?")
+        .context("no instructions were counted: does the benchmark call count_instructions?")
 }
 
 fn compiler_version() -> Result<String> {
@@ -164,28 +167,28 @@ fn compiler_version() -> Result<String> {
         .to_owned())
 }
 
-/// The text of [`FILE`]: the compiler, and a line for each scene.
+/// Formats the contents of [`BASELINE_FILE`]: the compiler version, then one line per benchmark.
 fn format_baselines(compiler: &str, counts: &Counts) -> String {
     let lines = counts
         .iter()
         .map(|(benchmark, count)| format!("{count:>12} {benchmark}\n"));
     format!(
-        "# Instructions that scenes take; docs/PERFORMANCE.md says more. `cargo xtask counts --accept` writes this file.\n\
-         {compiler}\n{}",
+        "# Instruction counts per benchmark; see docs/PERFORMANCE.md. Generated by `cargo xtask counts --accept`.\n{compiler}\n{}",
         lines.collect::<String>()
     )
 }
 
 fn parse(text: &str) -> Result<(&str, Counts)> {
     let mut lines = text.lines().filter(|line| !line.starts_with('#'));
-    let compiler = lines.next().context("the compiler is missing")?;
+    let compiler = lines.next().context("the compiler version is missing")?;
     let counts = lines.map(|line| {
         let (count, benchmark) = line.trim().split_once(' ')?;
         Some((benchmark.to_owned(), count.parse().ok()?))
     });
     let counts: Option<Counts> = counts.collect();
-    let counts =
-        counts.with_context(|| format!("{BASELINE_FILE} has a line without count and scene"))?;
+    let counts = counts.with_context(|| {
+        format!("{BASELINE_FILE} has a malformed line; expected a count and a benchmark name")
+    })?;
     Ok((compiler, counts))
 }
 
@@ -213,17 +216,19 @@ fn compare(baselines: &Counts, current: &Counts, tolerance: f64) -> Comparison {
             (Some(&baseline), Some(&count)) => {
                 let change = (count as f64 / baseline as f64 - 1.0) * 100.0;
                 if change > tolerance {
-                    failures.push(format!("{benchmark} takes {change:.1}% more instructions"));
+                    failures.push(format!(
+                        "{benchmark} executes {change:.1}% more instructions"
+                    ));
                 }
                 if change < -tolerance {
-                    format!("{change:+.1}%: better; run `cargo xtask counts --accept`")
+                    format!("{change:+.1}%: improved; run `cargo xtask counts --accept`")
                 } else {
                     format!("{change:+.1}%")
                 }
             }
             _ => {
                 failures.push(format!(
-                    "{benchmark} is only in {BASELINE_FILE}, or only in the tests"
+                    "{benchmark} is missing from either {BASELINE_FILE} or the tests"
                 ));
                 String::new()
             }

@@ -1,9 +1,9 @@
-//! Licence expressions (SPDX), and the licences that are accepted.
+//! SPDX license expressions and the license allowlist.
 //!
-//! `OR` needs one accepted side, `AND` both. An exception after `WITH` only adds permissions. The slash in older
-//! manifests means `OR`.
+//! `OR` requires one accepted operand, `AND` both. A `WITH` exception only adds permissions. The
+//! slash in older manifests means `OR`.
 
-/// The accepted licences of dependencies. All of them allow distribution within an Apache-2.0 program.
+/// Accepted dependency licenses. All of them allow distribution as part of Apache-2.0 software.
 const ACCEPTED: [&str; 12] = [
     "Apache-2.0",
     "BSD-2-Clause",
@@ -19,7 +19,8 @@ const ACCEPTED: [&str; 12] = [
     "Zlib",
 ];
 
-/// Whether accepted licences alone satisfy the expression. An expression that does not parse is not accepted.
+/// Whether the expression can be satisfied with accepted licenses alone. Malformed expressions are
+/// not accepted.
 pub(crate) fn is_accepted(expression: &str) -> bool {
     let spaced = expression
         .replace('(', " ( ")
@@ -29,7 +30,7 @@ pub(crate) fn is_accepted(expression: &str) -> bool {
     parse_or(&mut tokens) == Some(true) && tokens.is_empty()
 }
 
-/// Parses `all OR all OR ...`. The words are taken from the end of the list.
+/// Parses `and_expr OR and_expr OR ...`. Tokens are popped from the end of the list.
 fn parse_or(tokens: &mut Vec<&str>) -> Option<bool> {
     let mut accepted = parse_and(tokens)?;
     while consume(tokens, "OR") {
@@ -38,7 +39,7 @@ fn parse_or(tokens: &mut Vec<&str>) -> Option<bool> {
     Some(accepted)
 }
 
-/// Parses `one AND one AND ...`.
+/// Parses `term AND term AND ...`.
 fn parse_and(tokens: &mut Vec<&str>) -> Option<bool> {
     let mut accepted = parse_term(tokens)?;
     while consume(tokens, "AND") {
@@ -47,7 +48,7 @@ fn parse_and(tokens: &mut Vec<&str>) -> Option<bool> {
     Some(accepted)
 }
 
-/// Parses a licence, perhaps with an exception, or an expression in brackets.
+/// Parses a license with an optional exception, or a parenthesized expression.
 fn parse_term(tokens: &mut Vec<&str>) -> Option<bool> {
     if consume(tokens, "(") {
         let accepted = parse_or(tokens)?;
@@ -87,7 +88,10 @@ mod tests {
     fn and_requires_both_operands() {
         assert!(is_accepted("(MIT OR GPL-3.0) AND Unicode-3.0"));
         assert!(!is_accepted("MIT AND GPL-3.0"));
-        assert!(is_accepted("GPL-3.0 AND Zlib OR MIT"), "AND binds closer");
+        assert!(
+            is_accepted("GPL-3.0 AND Zlib OR MIT"),
+            "AND binds tighter than OR"
+        );
     }
 
     #[test]

@@ -1,16 +1,16 @@
-//! What people type: `cargo xtask up`, `demo`, `test`, `chaos`, `fuzz`, `bench`, `counts`, `web`.
+//! Developer commands: `cargo xtask up`, `demo`, `test`, `chaos`, `fuzz`, `bench`, `counts`, `web`.
 //!
-//! It makes a machine able to build Roost, runs what continuous integration runs, and starts the binaries that other
-//! packages build. It depends on no other package of the workspace, so that it compiles in seconds before anything is
-//! installed, and it writes nothing outside the target directory and `.cargo/rocksdb.toml`, except RocksDB's library, where
-//! it says, and the system packages it says it installs.
+//! xtask sets up a machine to build Roost, runs the CI checks, and launches the binaries that other
+//! packages build. It depends on no other workspace package, so it compiles in seconds before
+//! anything is installed. It writes only to the target directory and `.cargo/rocksdb.toml`, apart
+//! from the RocksDB library and system packages, which it reports as it installs them.
 //!
-//! One noun per file: [`workspace`] is this checkout and its cargo, [`packages`] what the system must have,
-//! [`rocksdb`] the library compiled once per machine, [`dependencies`] the review of licences
-//! and duplicates, [`unused`] of unused dependencies, [`docs`] of links and commands in the documentation,
-//! [`checks`] everything `test` runs, [`chaos`] the cluster under attack, [`fuzz`] its decoders, [`bench`] what it costs,
-//! [`instruction_counts`] in instructions, [`web`] the chat for browsers,
-//! [`demo`] `up` and `demo`.
+//! Modules: [`workspace`] locates the checkout and runs cargo, [`packages`] installs system
+//! packages, [`rocksdb`] compiles the library once per machine, [`dependencies`] audits licenses
+//! and duplicates, [`unused`] finds unused dependencies, [`docs`] checks links and commands in the
+//! documentation, [`checks`] implements `test`, [`chaos`] injects faults into a cluster, [`fuzz`]
+//! fuzzes the decoders, [`bench`] runs benchmarks, [`instruction_counts`] counts instructions,
+//! [`web`] builds the web app, and [`demo`] implements `up` and `demo`.
 
 mod bench;
 mod chaos;
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let result = match args.as_slice() {
         [command, options @ ..] if help::is_requested(command, options) => {
-            // A reader like `head` may leave before the end.
+            // A reader such as `head` may close the pipe early.
             let _ = writeln!(
                 std::io::stdout(),
                 "{}",
@@ -115,7 +115,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// This checkout, with everything there that a build needs.
+/// Returns the workspace after installing all build prerequisites.
 fn prepare_workspace() -> Result<Workspace> {
     let workspace = Workspace::locate()?;
     packages::ensure()?;
@@ -125,7 +125,7 @@ fn prepare_workspace() -> Result<Workspace> {
 
 fn up(options: &[&str]) -> Result<()> {
     let workspace = prepare_workspace()?;
-    // First, because it fails at once if npm is missing.
+    // Built first, because it fails immediately if npm is missing.
     web::build(&workspace)?;
     demo::demo(&workspace)?;
     demo::dev(&workspace, options)
@@ -139,7 +139,7 @@ fn test(full: bool) -> Result<()> {
     if checks::run_all(&prepare_workspace()?, full)? {
         return Ok(());
     }
-    bail!("not every check passed")
+    bail!("some checks failed")
 }
 
 fn chaos(options: &[&str]) -> Result<()> {
@@ -150,7 +150,7 @@ fn kubernetes_test(options: &[&str]) -> Result<()> {
     let workspace = prepare_workspace()?;
     let binaries = demo::build(&workspace, &["kubernetes"], &workspace::FEATURES)?;
     let mut test = Command::new(binaries.join("kubernetes"));
-    // The manifests are files of the checkout.
+    // The manifests are in the checkout.
     run(test.args(options).current_dir(&workspace.root))
 }
 

@@ -1,4 +1,4 @@
-//! The next program: this checkout with the example of a changed format from `CONTRIBUTING.md`.
+//! Builds the "next" version: this checkout plus the example format change from `CONTRIBUTING.md`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,17 +11,16 @@ use crate::workspace::{FEATURES, PROFILE, Workspace, output, run};
 const PATCH: &str = "docs/examples/next-level.patch";
 const BINARY: &str = "roost-next";
 
-/// Checks that the example still fits the code.
+/// Checks that the example patch still applies.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let mut git = Command::new("git");
     git.args(["apply", "--check", PATCH])
         .current_dir(&workspace.root);
-    run(&mut git).with_context(|| {
-        format!("{PATCH} does not apply any more: make the same change again, and store its diff")
-    })
+    run(&mut git)
+        .with_context(|| format!("{PATCH} no longer applies: redo the change and save its diff"))
 }
 
-/// Builds a patched copy of the checkout, and returns its binary.
+/// Builds a patched copy of the checkout and returns the path of its binary.
 pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     let (root, copy) = (&workspace.root, workspace.target.join("next"));
     if copy.exists() {
@@ -34,11 +33,12 @@ pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
         fs::copy(root.join(file), to)?;
     }
     let mut git = Command::new("git");
-    // The copy may be inside the checkout, whose repository must not be found.
+    // The copy may be inside the checkout, so keep git from discovering that repository.
     git.env("GIT_CEILING_DIRECTORIES", &workspace.target);
     run(git.arg("apply").arg(root.join(PATCH)).current_dir(&copy))?;
 
-    // With another version and another name, it shares the compiled dependencies, and replaces nothing of this checkout's build.
+    // A different version and binary name let it share compiled dependencies without overwriting
+    // this checkout's build.
     let version = env!("CARGO_PKG_VERSION");
     for file in ["Cargo.toml", "Cargo.lock"].map(|file| copy.join(file)) {
         let text = fs::read_to_string(&file)?;

@@ -1,7 +1,8 @@
-//! The system packages that are needed to generate RocksDB's bindings and to compile its C++.
+//! System packages needed to generate RocksDB's bindings and compile its C++ code.
 //!
-//! This module looks for the files themselves, not for package names, so that it does not install what exists already.
-//! As root on Debian or Ubuntu it installs what is missing; otherwise it prints the command and stops.
+//! This module checks for files rather than package names, so it does not install anything that is
+//! already present. As root on Debian or Ubuntu it installs missing packages; otherwise it prints
+//! the command and stops.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -12,46 +13,47 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::workspace::{output, run};
 
-/// Makes sure that libclang and a C++ compiler exist.
+/// Ensures that libclang and a C++ compiler are installed.
 ///
 /// # Errors
 ///
-/// When something is missing and cannot be installed from here. The message contains the command to type.
+/// Fails if a missing package cannot be installed automatically. The message includes the command
+/// to run.
 pub(crate) fn ensure() -> Result<()> {
     install(&missing_build_packages())?;
     match missing_build_packages().as_slice() {
         [] => Ok(()),
         still_missing => bail!(
-            "{} installed, yet not found; if it is elsewhere, set LIBCLANG_PATH or CXX",
+            "{} installed but not found; for a nonstandard location, set LIBCLANG_PATH or CXX",
             still_missing.join(" ")
         ),
     }
 }
 
-/// Makes sure that strace is installed. The tests that need root use it to make syncs fail.
+/// Ensures that strace is installed. The root-only tests use it to inject sync failures.
 ///
 /// # Errors
 ///
-/// As [`ensure`].
+/// See [`ensure`].
 pub(crate) fn ensure_strace() -> Result<()> {
     ensure_command("strace", &["--version"], "strace")
 }
 
-/// Makes sure that the tests of the examples can create a virtual environment for Python. Debian has the module for
-/// this in a separate package.
+/// Ensures that the example tests can create a Python virtual environment. Debian ships that module
+/// in a separate package.
 ///
 /// # Errors
 ///
-/// As [`ensure`].
+/// See [`ensure`].
 pub(crate) fn ensure_python() -> Result<()> {
     ensure_command("python3", &["-c", "import ensurepip, venv"], "python3-venv")
 }
 
-/// Makes sure that Node.js can run the example in JavaScript, and that npm can install its packages.
+/// Ensures that Node.js can run the JavaScript example and that npm can install its packages.
 ///
 /// # Errors
 ///
-/// As [`ensure`].
+/// See [`ensure`].
 pub(crate) fn ensure_javascript() -> Result<()> {
     ensure_command("node", &["--version"], "nodejs")?;
     ensure!(
@@ -61,13 +63,13 @@ pub(crate) fn ensure_javascript() -> Result<()> {
     ensure_command("npm", &["--version"], "npm")
 }
 
-/// Returns a value for `PATH` with a Node.js that has SQLite, which the SDK for Node.js needs. If
-/// the installed one is older, version 22 is installed below `target`: from conda-forge if
-/// `micromamba` exists, and from npm otherwise.
+/// Returns a `PATH` value that provides a Node.js with SQLite, which the Node.js SDK requires. If
+/// the installed version is too old, installs version 22 under `target`: from conda-forge if
+/// `micromamba` is available, otherwise from npm.
 ///
 /// # Errors
 ///
-/// When there is no such version, and none can be installed from here.
+/// Fails if no suitable version is present or can be installed.
 pub(crate) fn path_with_node(target: &Path) -> Result<OsString> {
     let path = env::var_os("PATH").unwrap_or_default();
     if has_node([22, 13]) {
@@ -101,11 +103,11 @@ fn has_node(min_version: [u32; 2]) -> bool {
     numbers.ge(min_version)
 }
 
-/// Makes sure that Chromium, Firefox and WebKit are installed for the tests of the web app.
+/// Ensures that Chromium, Firefox and WebKit are installed for the web app tests.
 ///
 /// # Errors
 ///
-/// As [`ensure`].
+/// See [`ensure`].
 pub(crate) fn ensure_browser() -> Result<()> {
     ensure_command("chromium", &["--version"], "chromium")?;
     ensure_command("firefox-esr", &["--version"], "firefox-esr")?;
@@ -117,31 +119,33 @@ pub(crate) fn ensure_browser() -> Result<()> {
     install(&missing.map(|(package, _)| *package).collect::<Vec<_>>())
 }
 
-/// Makes sure that there are small XMPP clients that were not written for Roost, and a terminal for one of them.
+/// Ensures that small third-party XMPP clients are installed, along with a terminal for one of
+/// them.
 ///
 /// # Errors
 ///
-/// As [`ensure`].
+/// See [`ensure`].
 pub(crate) fn ensure_xmpp_clients() -> Result<()> {
     ensure_command("go-sendxmpp", &["--version"], "go-sendxmpp")?;
     ensure_command("mcabber", &["-V"], "mcabber")?;
     ensure_command("script", &["--version"], "bsdutils")
 }
 
-/// Makes sure that OpenSSL's command is installed. The tests make certificates with it.
+/// Ensures that the `openssl` command is installed. The tests use it to generate certificates.
 ///
 /// # Errors
 ///
-/// As [`ensure`].
+/// See [`ensure`].
 pub(crate) fn ensure_openssl() -> Result<()> {
     ensure_command("openssl", &["version"], "openssl")
 }
 
-/// Makes sure that Prometheus is installed for the tests of dashboards and alerts. It is not started as a service.
+/// Ensures that Prometheus is installed for the dashboard and alert tests. It is not started as a
+/// service.
 ///
 /// # Errors
 ///
-/// As [`ensure`].
+/// See [`ensure`].
 pub(crate) fn ensure_prometheus() -> Result<()> {
     match output(Command::new("promtool").arg("--version")) {
         Ok(_) => Ok(()),
@@ -149,12 +153,12 @@ pub(crate) fn ensure_prometheus() -> Result<()> {
     }
 }
 
-/// Makes sure that nginx and HAProxy are installed for the tests of their configurations in
-/// `deploy/`. They are not started as services.
+/// Ensures that nginx and HAProxy are installed, for testing their configurations in `deploy/`.
+/// They are not started as services.
 ///
 /// # Errors
 ///
-/// As [`ensure`].
+/// See [`ensure`].
 pub(crate) fn ensure_proxies() -> Result<()> {
     let packages = [
         ("nginx", "/usr/sbin/nginx"),
@@ -177,25 +181,27 @@ fn ensure_command(command: &str, args: &[&str], package: &str) -> Result<()> {
     }
 }
 
-/// Installs these packages, or prints the command.
+/// Installs the given packages, or prints the command to do so.
 ///
 /// # Errors
 ///
-/// When the packages cannot be installed from here. The message contains the command to type.
+/// Fails if the packages cannot be installed automatically. The message includes the command to
+/// run.
 pub(crate) fn install(missing: &[&str]) -> Result<()> {
     run_installer(&apt_get_command(missing), missing)
 }
 
-/// As [`install`], for packages with services. No service is started, neither now nor when the machine starts.
+/// Like [`install`], but keeps the packages' services from starting, both now and at boot.
 ///
 /// # Errors
 ///
-/// As [`install`].
+/// See [`install`].
 pub(crate) fn install_without_services(missing: &[&str]) -> Result<()> {
-    // Debian runs this script before it starts a service. An existing script is left as it is.
+    // Debian runs this script before starting a service. An existing script is left untouched.
     const POLICY: &str = "/usr/sbin/policy-rc.d";
     let mut units = missing.join(" ");
-    // Erlang's port mapper is a service, too. If it was installed before, another program may need it.
+    // Erlang's port mapper is also a service. If it was already installed, other software may
+    // depend on it.
     if !Path::new("/usr/bin/epmd").exists() {
         units += " epmd.service epmd.socket";
     }
@@ -220,11 +226,11 @@ fn run_installer(command: &str, missing: &[&str]) -> Result<()> {
     let packages = missing.join(" ");
     if !is_debian() {
         bail!(
-            "missing on this system: {packages} (Debian's names); install their equivalents and try again"
+            "missing packages: {packages} (Debian names); install their equivalents and try again"
         );
     }
     if !is_root() {
-        bail!("missing packages; type this, then try again:\n\n  sudo sh -c '{command}'\n");
+        bail!("missing packages; run this, then try again:\n\n  sudo sh -c '{command}'\n");
     }
     println!("installing {packages}");
     run(Command::new("sh")
@@ -240,20 +246,20 @@ fn missing_build_packages() -> Vec<&'static str> {
     if compiler().is_err() {
         packages.push("g++");
     }
-    // The allocator's own build needs make.
+    // Building the allocator requires make.
     if output(Command::new("make").arg("--version")).is_err() {
         packages.push("make");
     }
     packages
 }
 
-/// The C++ compiler by kind and version, such as `gcc-12.2.0`.
+/// Returns the C++ compiler's kind and version, such as `gcc-12.2.0`.
 ///
 /// # Errors
 ///
-/// When there is no compiler.
+/// Fails if no compiler is installed.
 pub(crate) fn compiler() -> Result<String> {
-    // The program that RocksDB's build script uses, too.
+    // The same compiler that RocksDB's build script uses.
     let binary = env::var_os("CXX").unwrap_or_else(|| "c++".into());
     let query = |flag| output(Command::new(&binary).arg(flag).env("LC_ALL", "C"));
     let (kind, flag) = if query("--version")?.contains("clang") {
@@ -264,7 +270,8 @@ pub(crate) fn compiler() -> Result<String> {
     Ok(format!("{kind}-{}", query(flag)?.trim()))
 }
 
-/// The bindings generator loads libclang when it runs, and needs the headers that come with it (`stddef.h`).
+/// Whether libclang and its bundled headers (`stddef.h`) are installed. The bindings generator
+/// needs both at run time.
 fn has_libclang() -> bool {
     let directories = library_directories();
     let library = directories
@@ -275,7 +282,8 @@ fn has_libclang() -> bool {
             || directories.iter().any(|dir| has_headers(dir)))
 }
 
-/// The directories in which libclang may be: that of `LIBCLANG_PATH`, otherwise the usual ones.
+/// Returns the directories to search for libclang: `LIBCLANG_PATH` if set, otherwise the standard
+/// locations.
 fn library_directories() -> Vec<PathBuf> {
     if let Some(path) = env::var_os("LIBCLANG_PATH") {
         let path = PathBuf::from(path);
@@ -313,7 +321,7 @@ fn has_entry(directory: &Path, predicate: fn(&str) -> bool) -> bool {
         .any(predicate)
 }
 
-/// The entries of `directory`; none if it cannot be read.
+/// Returns the entries of `directory`, or an empty list if it cannot be read.
 pub(crate) fn entries(directory: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(directory) else {
         return Vec::new();

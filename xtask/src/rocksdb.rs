@@ -1,16 +1,18 @@
-//! RocksDB's static library: compiled once per machine, and linked by every cargo command of every checkout.
+//! RocksDB's static library: compiled once per machine and linked by every cargo command in every
+//! checkout.
 //!
-//! Each library has a directory whose name is a key of what it depends on: crate version, architecture, flags, compiler.
-//! The directories of the whole machine are in one place. A user who may not write there has a place in the own cache.
+//! Each library is stored in a directory keyed by its inputs: crate version, architecture, flags
+//! and compiler. These directories share one machine-wide location. Users without write access to
+//! it use their own cache directory.
 //!
-//! The committed `.cargo/config.toml` includes two files, if they exist, which tell every cargo command where the
-//! library is. One is beside the machine's libraries and applies to every checkout. The other, `.cargo/rocksdb.toml`,
-//! is ignored by git and applies to this checkout. So a plain `cargo build`, an editor's check, tests and bench never
-//! compile RocksDB again.
+//! The committed `.cargo/config.toml` includes two optional files that point cargo at the library.
+//! One is next to the machine-wide libraries and applies to every checkout. The other,
+//! `.cargo/rocksdb.toml`, is ignored by git and applies to this checkout. As a result, a plain
+//! `cargo build`, editor checks, tests and benchmarks never recompile RocksDB.
 //!
-//! If a plain `cargo build` came first and has compiled the library, it is taken from there. Otherwise a copy of the
-//! crate is compiled, in which a few files include all others. This takes a fifth of the time, because most of it goes
-//! into headers that nearly every file includes.
+//! If a plain `cargo build` has already compiled the library, it is reused. Otherwise a copy of the
+//! crate is compiled as a unity build, in which a few files include all the others. This takes a
+//! fifth of the time, because most of the time goes into headers that nearly every file includes.
 
 use std::env;
 use std::fs::{self, File};
@@ -24,25 +26,28 @@ use crate::workspace::{ROCKSDB_VARIABLES, Workspace, output, run};
 
 const PACKAGE: &str = "librocksdb-sys";
 const LIBRARY: &str = "librocksdb.a";
-/// The crate's list of source files, which its build script compiles, and the one that the script replaces by its own.
+/// The crate's list of source files to compile, and the one file that its build script replaces
+/// with its own.
 const SOURCES: &str = "rocksdb_lib_sources.txt";
 const GENERATED_SOURCE: &str = "util/build_version.cc";
-/// Number of files that include all others: few enough to save time, but enough to occupy all processors with at most
-/// 1 GiB of memory each.
+/// Number of unity build files: few enough to save time, but enough to keep all CPUs busy with at
+/// most 1 GiB of memory each.
 const UNITY_FILES: usize = 20;
 
-/// Makes sure that the library exists and that every cargo command here finds it. Returns its directory.
+/// Ensures that the library exists and that every cargo command in this checkout finds it. Returns
+/// its directory.
 ///
 /// # Errors
 ///
-/// When the library cannot be compiled or stored.
+/// Fails if the library cannot be compiled or stored.
 pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
     if let Some(directory) = &workspace.custom_rocksdb {
         println!("linking RocksDB from {}", directory.display());
         return Ok(directory.clone());
     }
     let version = workspace.locked_version(PACKAGE)?;
-    // `.cargo/config.toml` sets the flags for every cargo command, and so for this program, too.
+    // `.cargo/config.toml` sets the flags for every cargo command, including the one that runs
+    // xtask.
     let flags = format!("CXXFLAGS_{}_unknown_linux_gnu", env::consts::ARCH);
     let flags = env::var(flags).unwrap_or_default();
     let key = format!(
@@ -61,8 +66,12 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
     } else {
         cache_dir()?.join("roost/rocksdb").join(key)
     };
-    ensure_library(workspace, &version, &flags, &directory)
-        .with_context(|| format!("no library of RocksDB in {}", directory.display()))?;
+    ensure_library(workspace, &version, &flags, &directory).with_context(|| {
+        format!(
+            "cannot provide the RocksDB library in {}",
+            directory.display()
+        )
+    })?;
     write_config(&workspace.rocksdb_config(), &directory)?;
     if is_shared {
         write_config(&config, &directory)?;
@@ -77,7 +86,8 @@ fn cache_dir() -> Result<PathBuf> {
     cache.context("neither XDG_CACHE_HOME nor HOME is set")
 }
 
-/// Puts the library into the directory, if it is not there. One build at a time: others wait for it.
+/// Builds or copies the library into `directory` unless it is already there. Concurrent builds are
+/// serialized by a lock.
 fn ensure_library(
     workspace: &Workspace,
     version: &str,
@@ -91,7 +101,7 @@ fn ensure_library(
     fs::create_dir_all(directory)?;
     let lock = File::create(directory.with_file_name("lock"))?;
     if lock.try_lock().is_err() {
-        println!("waiting for another build of RocksDB on this machine");
+        println!("waiting for another RocksDB build on this machine");
         lock.lock()?;
     }
     if library.exists() {
@@ -103,7 +113,7 @@ fn ensure_library(
         Some(built) => built,
         None => compile(workspace, version, &scratch)?,
     };
-    // The library gets its name only when it is complete.
+    // Rename the library into place only once it is complete.
     let partial = directory.join("partial");
     fs::copy(built.join("out").join(LIBRARY), &partial)?;
     File::open(&partial)?.sync_all()?;
@@ -114,25 +124,26 @@ fn ensure_library(
     Ok(())
 }
 
-/// The directories of build scripts in which cargo commands have compiled RocksDB for this target directory.
+/// Returns the build script directories under `target` that contain a completed RocksDB build.
 pub(crate) fn completed_builds(target: &Path) -> Vec<PathBuf> {
     let profiles = entries(target).into_iter();
     let builds = profiles.flat_map(|profile| entries(&profile.join("build")));
-    // Cargo writes `output` when the script has succeeded.
+    // Cargo writes `output` once the build script has succeeded.
     let has = |build: &Path, file: &str| build.join(file).exists();
     builds
         .filter(|build| has(build, "output") && has(&build.join("out"), LIBRARY))
         .collect()
 }
 
-/// Whether this version was compiled there with these flags. The script's output names both.
+/// Whether `build` used this version and these flags. The build script's output records both.
 fn build_matches(build: &Path, version: &str, flags: &str) -> bool {
     let output = fs::read(build.join("output")).unwrap_or_default();
     let output = String::from_utf8_lossy(&output);
     output.contains(&format!("{PACKAGE}-{version}\n")) && output.contains(flags)
 }
 
-/// Compiles a copy of the crate, with the features and versions of this workspace. Returns the build script's directory.
+/// Compiles a copy of the crate with this workspace's features and dependency versions. Returns the
+/// build script's directory.
 fn compile(workspace: &Workspace, version: &str, scratch: &Path) -> Result<PathBuf> {
     println!("compiling RocksDB {version} once for this machine: about 5 minutes on two cores");
     let query = |args: &str| output(workspace.cargo().arg("--locked").args(args.split(' ')));
@@ -140,11 +151,11 @@ fn compile(workspace: &Workspace, version: &str, scratch: &Path) -> Result<PathB
         "tree --package {PACKAGE} --edges normal --depth 0 --format {{f}}"
     ))?;
     let metadata = query("metadata --format-version 1")?;
-    // In JSON each path is a string of its own.
+    // Each path is a separate JSON string, so splitting on quotes finds it.
     let manifest = format!("{PACKAGE}-{version}/Cargo.toml");
     let manifest = metadata.split('"').find(|word| word.ends_with(&manifest));
     let source = manifest.and_then(|manifest| Path::new(manifest).parent());
-    let source = source.with_context(|| format!("cargo metadata does not name {PACKAGE}"))?;
+    let source = source.with_context(|| format!("cargo metadata does not list {PACKAGE}"))?;
     if scratch.exists() {
         fs::remove_dir_all(scratch)?;
     }
@@ -172,16 +183,17 @@ fn compile(workspace: &Workspace, version: &str, scratch: &Path) -> Result<PathB
         .arg(features.trim())
         .current_dir(scratch)
         .env("CARGO_TARGET_DIR", &target)
-        // As in RocksDB's makefile. Level 3 takes longer to compile, and no measurement showed a difference.
+        // Matches RocksDB's makefile. Level 3 compiles more slowly and showed no measurable
+        // benefit.
         .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "2");
     output(&mut cargo)?;
     completed_builds(&target)
         .pop()
-        .context("cargo succeeded, yet there is no library")
+        .context("cargo succeeded but produced no library")
 }
 
-/// The text of each group. Neighbours in the list go to different groups, because they have a similar size and more
-/// often use the same name for different things.
+/// Returns the contents of each unity build file. Adjacent sources go into different files, because
+/// they are similar in size and more likely to have conflicting names.
 fn unity_sources(list: &str) -> Vec<String> {
     let mut groups = vec![String::new(); UNITY_FILES];
     let files = list.lines().map(str::trim);
@@ -192,11 +204,12 @@ fn unity_sources(list: &str) -> Vec<String> {
     groups
 }
 
-/// Writes the file only when its text changes, so that cargo sees no change.
+/// Writes the cargo config file, but only if its contents change, so that cargo does not see a
+/// modification.
 fn write_config(file: &Path, directory: &Path) -> Result<()> {
     let [library, is_static] = ROCKSDB_VARIABLES;
     let text = format!(
-        "# Written by `cargo xtask`: this machine's static library of RocksDB.\n[env]\n{library} = {directory:?}\n{is_static} = \"1\"\n"
+        "# Generated by `cargo xtask`: this machine's static RocksDB library.\n[env]\n{library} = {directory:?}\n{is_static} = \"1\"\n"
     );
     if fs::read_to_string(file).is_ok_and(|old| old == text) {
         return Ok(());
@@ -224,7 +237,10 @@ mod tests {
             !build_matches(&build, "0.1.0+3", "-mfast"),
             "another version"
         );
-        assert!(!build_matches(&build, "0.1.0+2", "-mslow"), "other flags");
+        assert!(
+            !build_matches(&build, "0.1.0+2", "-mslow"),
+            "different flags"
+        );
         Ok(fs::remove_dir_all(target)?)
     }
 

@@ -1,22 +1,23 @@
-//! Finds dependencies that are named but not used.
+//! Finds unused dependencies.
 //!
-//! It reports a crate that a package's manifest names and that none of its source files mentions, and a crate that the
-//! workspace names and no package uses. It searches the text and is not a compiler. So it can miss an unused crate
-//! whose name is in a comment, but it reports no crate that is used.
+//! Reports crates that a package declares but never mentions in its source, and workspace
+//! dependencies that no package uses. This is a text search, so it can miss an unused crate whose
+//! name appears in a comment, but it never reports a crate that is used.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-/// Crates that only generated code uses, or that are named for their features (chaos-tests/Cargo.toml).
+/// Crates used only by generated code, or declared only to enable features
+/// (chaos-tests/Cargo.toml).
 const NOT_IN_SOURCE: [&str; 3] = ["tonic-prost", "getrandom", "regex-syntax"];
 
-/// One line for each unused dependency.
+/// Returns one message per unused dependency.
 ///
 /// # Errors
 ///
-/// When the checkout cannot be read.
+/// Fails if the checkout cannot be read.
 pub(crate) fn find_unused(root: &Path) -> Result<Vec<String>> {
     let mut package_deps = Vec::new();
     let mut problems = Vec::new();
@@ -29,7 +30,8 @@ pub(crate) fn find_unused(root: &Path) -> Result<Vec<String>> {
         let source = read_sources(&directory)?;
         let unused = names.iter().filter(|name| !is_used(name, &source));
         problems.extend(
-            unused.map(|name| format!("{} names {name}, and does not use it", manifest.display())),
+            unused
+                .map(|name| format!("{} declares {name} but does not use it", manifest.display())),
         );
         package_deps.extend(names);
     }
@@ -38,12 +40,12 @@ pub(crate) fn find_unused(root: &Path) -> Result<Vec<String>> {
         .into_iter()
         .filter(|name| !package_deps.contains(name));
     problems.extend(
-        unreferenced.map(|name| format!("the workspace names {name}, and no package uses it")),
+        unreferenced.map(|name| format!("the workspace declares {name} but no package uses it")),
     );
     Ok(problems)
 }
 
-/// The crates in the dependency sections of a manifest.
+/// Returns the crate names in a manifest's dependency sections.
 fn dependency_names(manifest: &str) -> Vec<String> {
     let mut in_dependencies = false;
     let mut names = Vec::new();
@@ -69,7 +71,7 @@ fn is_used(name: &str, source: &str) -> bool {
         })
 }
 
-/// All Rust source below a directory.
+/// Returns the concatenated Rust source under a directory.
 fn read_sources(directory: &Path) -> Result<String> {
     let mut text = String::new();
     for path in entries(directory)? {

@@ -1,4 +1,4 @@
-//! The chat for browsers, as one directory of files that a node can serve.
+//! Builds the web app into a directory of static files that a node can serve.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,15 +8,15 @@ use anyhow::Result;
 use crate::packages::{ensure_javascript, path_with_node};
 use crate::workspace::{Workspace, run};
 
-/// The chat, and the library that it is built on.
+/// Directory of the web app and the TypeScript SDK that it is built on.
 const WEB_DIR: &str = "web";
 const LOCKFILE: &str = "package-lock.json";
 
-/// Builds the directory beside the binaries, where nodes find it, and returns it.
+/// Builds the web app next to the binaries, where nodes find it, and returns its directory.
 ///
 /// # Errors
 ///
-/// When npm is missing and cannot be installed from here, or cannot fetch the packages of the lockfiles.
+/// Fails if npm is missing and cannot be installed, or cannot fetch the locked packages.
 pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     let web_dir = workspace.root.join(WEB_DIR);
     let output_dir = workspace.binaries().join("web");
@@ -36,11 +36,11 @@ pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     Ok(output_dir)
 }
 
-/// Runs the tests of the client library for browsers.
+/// Runs the TypeScript SDK's tests.
 ///
 /// # Errors
 ///
-/// As [`build`], or when a test fails.
+/// Fails if [`build`] or a test fails.
 pub(crate) fn test(workspace: &Workspace) -> Result<()> {
     build(workspace)?;
     let mut tests = std::process::Command::new("node");

@@ -1,4 +1,4 @@
-//! This checkout: its directories, the versions in its lockfile, and how to call cargo in it.
+//! The current checkout: its directories, its locked versions, and how to invoke cargo in it.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,47 +6,53 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, bail};
 
-/// The profile of everything that is run here: optimised, quick to link, with assertions.
+/// Cargo profile for everything that xtask runs: optimized, fast to link, with assertions.
 pub(crate) const PROFILE: &str = "fast";
 
-/// `failpoints` contains faults that break promises on purpose (node/base/src/failpoints.rs), for the check "teeth". Everything
-/// here is built with this feature, because a second set of features would compile the node twice. The faults do
-/// nothing until `ROOST_FAILPOINT` names one. Only the lints compile the node without the feature, as it is released.
+/// Features for everything that xtask builds. `failpoints` adds faults that deliberately violate
+/// guarantees (node/base/src/failpoints.rs), for the mutation tests. It is always enabled, because
+/// a second feature set would compile the node twice. The faults are inert unless `ROOST_FAILPOINT`
+/// names one. Only the lints compile the node without it, as in a release.
 pub(crate) const FEATURES: [&str; 2] = ["--features", "roost/failpoints,roost-cluster/test-util"];
-/// The test program of the node that contains the simulation, the teeth and the counted scenes.
+/// The node's test binary that contains the simulation, the mutation tests and the instruction
+/// count benchmarks.
 pub(crate) const NODE_TESTS: &str = "it";
 
-/// The variables that are set by the files that `.cargo/config.toml` includes. `cargo run` passes them to this process.
-/// If they were passed on, they would outlive a change of those files. So no cargo that is started from here inherits
-/// them, unless they name a library of the user.
+/// Environment variables set by the files that `.cargo/config.toml` includes. `cargo run` passes
+/// them to this process, and they would go stale if those files changed. Child cargo processes
+/// therefore do not inherit them, unless they point to a user-supplied library.
 pub(crate) const ROCKSDB_VARIABLES: [&str; 2] = ["ROCKSDB_LIB_DIR", "ROCKSDB_STATIC"];
 
 /// The checkout that this xtask was built from.
 pub(crate) struct Workspace {
     pub(crate) root: PathBuf,
     pub(crate) target: PathBuf,
-    /// A RocksDB library that the user has named in the environment. The user must keep it up to date.
+    /// A RocksDB library that the user specified in the environment. The user must keep it up to
+    /// date.
     pub(crate) custom_rocksdb: Option<PathBuf>,
 }
 
 impl Workspace {
+    /// Locates the checkout and its target directory.
+    ///
     /// # Errors
     ///
-    /// When the program was not started by `cargo xtask`, or the checkout no longer exists.
+    /// Fails if the binary was not started by `cargo xtask`, or the checkout no longer exists.
     pub(crate) fn locate() -> Result<Self> {
-        let manifest = env::var_os("CARGO_MANIFEST_DIR").context("start this as `cargo xtask`")?;
+        let manifest = env::var_os("CARGO_MANIFEST_DIR").context("run this with `cargo xtask`")?;
         let root = Path::new(&manifest)
             .parent()
-            .context("xtask lies at the root")?
+            .context("xtask must be in the workspace root")?
             .to_path_buf();
-        // Cargo has just put this program into the target directory, whatever its configuration says.
-        let binary = env::current_exe().context("cannot find this program's own file")?;
+        // Cargo has just built this binary into the target directory, wherever that is configured
+        // to be.
+        let binary = env::current_exe().context("cannot find the xtask executable")?;
         let target = binary
             .ancestors()
             .nth(2)
-            .context("xtask runs from a target directory")?
+            .context("xtask must run from a target directory")?
             .to_path_buf();
-        // The libraries that xtask compiles are all in such a directory.
+        // All libraries compiled by xtask are in such a directory.
         let is_managed = |library: &PathBuf| {
             let directory = library.parent();
             directory.is_some_and(|directory| directory.ends_with("roost/rocksdb"))
@@ -59,18 +65,19 @@ impl Workspace {
         })
     }
 
-    /// The directory of the binaries of [`PROFILE`].
+    /// Returns the directory of the [`PROFILE`] binaries.
     pub(crate) fn binaries(&self) -> PathBuf {
         self.target.join(PROFILE)
     }
 
-    /// A cargo command at the root, with the same target directory.
+    /// Returns a cargo command that runs in the workspace root with the same target directory.
     pub(crate) fn cargo(&self) -> Command {
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         for (name, _) in env::vars_os() {
             let text = name.to_string_lossy();
-            // What `cargo run` says about this package. `ring`'s build script asks for these variables, and would run again, with
-            // all that depends on it, after each change between `cargo xtask` and plain cargo.
+            // `cargo run` sets these variables for the xtask package. `ring`'s build script tracks
+            // them, so it and all its dependents would rebuild on every switch between
+            // `cargo xtask` and plain cargo.
             let is_package_var =
                 text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_");
             let is_managed = ROCKSDB_VARIABLES.contains(&&*text) && self.custom_rocksdb.is_none();
@@ -84,33 +91,34 @@ impl Workspace {
         cargo
     }
 
-    /// The file that tells every cargo command here which RocksDB library to link.
+    /// Returns the config file that selects the RocksDB library for this checkout.
     pub(crate) fn rocksdb_config(&self) -> PathBuf {
         self.root.join(".cargo/rocksdb.toml")
     }
 
-    /// The same for every checkout on this machine whose lockfile has RocksDB's package at `version`.
+    /// Returns the machine-wide config file for all checkouts that lock the RocksDB package at
+    /// `version`.
     ///
     /// # Errors
     ///
-    /// When `.cargo/config.toml` includes no such file, or the file of another version.
+    /// Fails if `.cargo/config.toml` includes no such file, or one for another version.
     pub(crate) fn machine_rocksdb_config(&self, version: &str) -> Result<PathBuf> {
         let config = fs::read_to_string(self.root.join(".cargo/config.toml"))
             .context("cannot read .cargo/config.toml")?;
         let path = config.split('"').find(|part| part.starts_with('/'));
-        let path = path.context(".cargo/config.toml includes no file of the whole machine")?;
+        let path = path.context(".cargo/config.toml does not include a machine-wide file")?;
         if Path::new(path)
             .file_stem()
             .is_none_or(|stem| stem != version)
         {
             bail!(
-                "the lockfile has RocksDB's package at {version}, and .cargo/config.toml includes {path}: change its name there"
+                "the lockfile has the RocksDB package at {version}, but .cargo/config.toml includes {path}: update the file name there"
             );
         }
         Ok(path.into())
     }
 
-    /// The version of `package` in the lockfile, which must have only one.
+    /// Returns the locked version of `package`, which must be unique.
     pub(crate) fn locked_version(&self, package: &str) -> Result<String> {
         let path = self.root.join("Cargo.lock");
         let lock =
@@ -133,30 +141,30 @@ fn locked_version(lock: &str, package: &str) -> Result<String> {
         (Some(version), None) => Ok(version.trim_matches('"').to_owned()),
         (None, _) => bail!("{package} is not in Cargo.lock"),
         (Some(_), Some(_)) => {
-            bail!("{package} is in Cargo.lock more than once: bring it down to one version")
+            bail!("{package} appears more than once in Cargo.lock: reduce it to one version")
         }
     }
 }
 
-/// Runs `command` and shows its output. If it fails, the error shows the command.
+/// Runs `command` with inherited output. On failure, the error includes the command line.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command
         .status()
         .with_context(|| format!("cannot start {}", format_command(command)))?;
     if !status.success() {
-        bail!("{} ended with {status}", format_command(command));
+        bail!("{} failed with {status}", format_command(command));
     }
     Ok(())
 }
 
-/// Runs `command` and returns its output. If it fails, the error shows the command.
+/// Runs `command` and returns its standard output. On failure, the error includes the command line.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command
         .output()
         .with_context(|| format!("cannot start {}", format_command(command)))?;
     if !output.status.success() {
         bail!(
-            "{} ended with {}: {}",
+            "{} failed with {}: {}",
             format_command(command),
             output.status,
             String::from_utf8_lossy(&output.stderr)
@@ -165,7 +173,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// `command` as it is typed in a shell.
+/// Formats `command` as it would be typed in a shell.
 pub(crate) fn format_command(command: &Command) -> String {
     let binary = Path::new(command.get_program())
         .file_name()

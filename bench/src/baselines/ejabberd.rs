@@ -1,4 +1,5 @@
-//! Ejabberd: three nodes. Each has all of Mnesia's tables: accounts, sessions and waiting messages.
+//! Three-node ejabberd cluster. Every node holds all Mnesia tables: accounts, sessions and offline
+//! messages.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -33,7 +34,7 @@ pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System
             .args(["-sname", &node_name(k), "-s", "ejabberd"])
             .args(["-mnesia", "dir", &format!("{node_dir:?}")])
             .args(Erlang::flags())
-            // Three nodes share the processors, so they must not spin while they wait for work.
+            // The three nodes share the CPUs, so disable busy waiting.
             .args(["+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none"]);
         system.spawn(&name, &mut command)?;
         system.servers.push(format!("127.0.0.1:{}", base + k));
@@ -48,12 +49,12 @@ pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System
     Ok(system)
 }
 
-/// The directory in which Debian installs the libraries of ejabberd.
+/// Returns the directory in which Debian installs ejabberd's libraries.
 fn library_dir() -> String {
     format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH)
 }
 
-/// The configuration, without encryption and limits, and with only the modules that the loads use.
+/// Returns the configuration: no encryption, no limits, and only the modules that the loads need.
 fn config_text(port: u16) -> String {
     format!(
         "loglevel: warning\nhosts: [{}]\nauth_password_format: plain\n\
@@ -66,7 +67,7 @@ fn config_text(port: u16) -> String {
     )
 }
 
-/// Names and passwords in the format that Erlang reads from a file.
+/// Formats names and passwords as Erlang terms for `file:consult`.
 fn account_terms(accounts: &[Users]) -> String {
     let mut terms = String::new();
     for user in accounts.iter().flat_map(|users| users.iter()) {
@@ -76,7 +77,8 @@ fn account_terms(accounts: &[Users]) -> String {
     terms
 }
 
-/// Creates the accounts at the first node while it is alone, which is faster. Then the other nodes join it and copy them.
+/// Returns a script that creates the accounts on the first node while it is still standalone, which
+/// is faster. The other nodes then join and copy them.
 fn join_script() -> String {
     let others: Vec<String> = (2..=NODES).map(|k| format!("'{}'", node_name(k))).collect();
     format!(

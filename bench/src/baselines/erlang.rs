@@ -1,4 +1,5 @@
-//! Erlang nodes. They find each other through a port mapper of their own, so they see no other node of this machine.
+//! Erlang nodes. They discover each other through a private port mapper, which isolates them from
+//! other nodes on this machine.
 
 use std::path::PathBuf;
 
@@ -7,7 +8,8 @@ use tokio::process::Command;
 
 use super::system::System;
 
-/// The cookie that the nodes of one cluster share. Not a secret: it exists for one run, on the loopback interface.
+/// Cookie shared by the nodes of a cluster. Not a secret: the cluster lives for one run and listens
+/// only on loopback.
 const COOKIE: &str = "bench";
 
 pub(super) struct Erlang {
@@ -16,7 +18,7 @@ pub(super) struct Erlang {
 }
 
 impl Erlang {
-    /// Starts the port mapper, as a process of the system.
+    /// Starts the port mapper as one of the system's processes.
     pub(super) fn start(system: &mut System, mapper_port: u16) -> Result<Self> {
         let mut mapper = Command::new("epmd");
         mapper.args(["-port", &mapper_port.to_string(), "-address", "127.0.0.1"]);
@@ -27,7 +29,7 @@ impl Erlang {
         })
     }
 
-    /// A command for a program that becomes a node, or talks to one.
+    /// Builds a command for an executable that runs as a node or connects to one.
     pub(super) fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command
@@ -38,7 +40,8 @@ impl Erlang {
         command
     }
 
-    /// Flags for every node: no shell, no other port mapper, connections only on loopback, and an interrupt ends the node.
+    /// Returns the flags for every node: no shell, no additional port mapper, loopback only, and
+    /// exit on interrupt.
     pub(super) fn flags() -> [&'static str; 9] {
         [
             "-noinput",
@@ -53,10 +56,10 @@ impl Erlang {
         ]
     }
 
-    /// Evaluates expressions in a separate node that only queries the others.
+    /// Evaluates expressions on a separate node that only queries the others.
     ///
     /// # Errors
-    /// When an expression fails, for example because a pattern does not match.
+    /// Fails if an expression fails, for example on a pattern mismatch.
     pub(super) async fn evaluate(&self, expressions: &str) -> Result<()> {
         let output = self
             .command("erl")
@@ -68,12 +71,15 @@ impl Erlang {
             .output()
             .await?;
         let stdout = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "Erlang says: {stdout}");
+        ensure!(
+            output.status.success(),
+            "Erlang evaluation failed: {stdout}"
+        );
         Ok(())
     }
 }
 
-/// The name of the `k`th node.
+/// Returns the name of the `k`th node.
 pub(super) fn node_name(k: u16) -> String {
     format!("node{k}@localhost")
 }

@@ -1,4 +1,5 @@
-//! NATS JetStream: three nodes, and one stream with three replicas in files, which are synced before an answer.
+//! Three-node NATS JetStream cluster with one file-backed stream. It has three replicas and syncs
+//! before acknowledging.
 
 use std::fs;
 use std::path::Path;
@@ -15,15 +16,16 @@ use crate::progress;
 use crate::wire::Nats;
 
 const NODES: u16 = 3;
-/// The first version 2 that can sync before it answers.
+/// First 2.x minor version that can sync before acknowledging.
 const MINOR_VERSION_MIN: u32 = 10;
 
-/// Whether the installed version cannot sync before it answers. Then it is left out, because it promises less than Roost.
+/// Whether the installed version is unable to sync before acknowledging. Such a version is skipped,
+/// because its guarantee is weaker than Roost's.
 pub(super) fn is_too_old() -> bool {
     let output = std::process::Command::new("nats-server")
         .arg("--version")
         .output();
-    // Without an answer, the start tells what is wrong.
+    // If the version query fails, startup reports the cause.
     let is_old = output.is_ok_and(|response| {
         let version = String::from_utf8_lossy(&response.stdout).into_owned();
         let minor = version
@@ -38,7 +40,7 @@ pub(super) fn is_too_old() -> bool {
     if is_old {
         progress::log(
             "A",
-            "JetStream is left out: it needs nats-server 2.10 or later",
+            "skipping JetStream: nats-server 2.10 or later is required",
         );
     }
     is_old
@@ -71,7 +73,8 @@ pub(super) async fn start(directory: &Path) -> Result<System> {
     Ok(system)
 }
 
-/// Creates the stream. JetStream rejects this until its nodes have found each other.
+/// Creates the stream, retrying because JetStream rejects the request until its nodes have
+/// discovered each other.
 async fn create_stream(server: &str) -> Result<()> {
     const STREAM: &[u8] =
         br#"{"name":"queues","subjects":["q.*"],"retention":"limits","storage":"file","num_replicas":3}"#;
@@ -89,5 +92,8 @@ async fn create_stream(server: &str) -> Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    bail!("no stream: {}", String::from_utf8_lossy(&last_response))
+    bail!(
+        "failed to create the stream: {}",
+        String::from_utf8_lossy(&last_response)
+    )
 }

@@ -1,4 +1,5 @@
-//! Other systems under the same loads. They are started here on loopback from their Debian packages, and measured like Roost.
+//! Baseline systems under the same loads. They run on loopback from their Debian packages and are
+//! measured the same way as Roost.
 
 mod ejabberd;
 mod erlang;
@@ -29,10 +30,10 @@ use crate::users::Users;
 use crate::window::Window;
 use crate::wire::Protocol;
 
-/// The time before sync calls are counted, and how long they are counted.
+/// Warm-up before sync calls are counted, and the duration of the count.
 const TRACE_WARM_UP: Duration = Duration::from_millis(100);
 const TRACE_DURATION: Duration = Duration::from_secs(3);
-/// The users that send and receive while sync calls are counted.
+/// Sender and recipient used while counting sync calls.
 const TRACED_SENDER: Users = Users::new(
     online_delivery::SENDERS.first + online_delivery::SENDERS.count,
     1,
@@ -40,18 +41,18 @@ const TRACED_SENDER: Users = Users::new(
 const TRACED_RECIPIENT: Users = Users::new(offline_accept::RECIPIENTS.count, 1);
 const TRACED_BODY_BYTES: usize = 256;
 
-/// A system to compare with.
+/// A system to compare Roost with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Baseline {
     JetStream,
     Nginx,
     Ejabberd,
     Prosody,
-    /// With this number of queues.
+    /// RabbitMQ with the given number of queues.
     RabbitMq(u32),
-    /// Not a rival, but measured like one.
+    /// Roost over XMPP, measured like a baseline.
     RoostXmpp,
-    /// The same with encrypted clients.
+    /// Roost over XMPP with TLS.
     RoostXmppTls,
 }
 
@@ -80,7 +81,7 @@ impl Baseline {
         }
     }
 
-    /// Whether this row is measured for this system.
+    /// Whether the scenario applies to this system.
     pub(crate) fn supports(self, scenario: Scenario) -> bool {
         match self {
             Self::JetStream => scenario == Scenario::A && !jetstream::is_too_old(),
@@ -96,7 +97,7 @@ impl Baseline {
         }
     }
 
-    /// What the system promises when it reports a message as accepted.
+    /// Describes the system's durability guarantee for an accepted message.
     fn accept_guarantee(self) -> &'static str {
         match self {
             Self::JetStream => "PubAck: synced on a majority",
@@ -108,10 +109,10 @@ impl Baseline {
         }
     }
 
-    /// Measures a row once, with an empty system.
+    /// Runs a scenario once against an empty system.
     ///
     /// # Errors
-    /// When the system does not start, or a generator fails.
+    /// Fails if the system does not start or a generator fails.
     pub(crate) async fn run(self, scenario: Scenario, plan: &Plan) -> Result<Run> {
         let system = self.start(scenario, plan).await?;
         let target = Target {
@@ -145,16 +146,16 @@ impl Baseline {
         let log =
             |message: &str| progress::log(scenario.name(), &format!("{}: {message}", self.name()));
         log(match scenario {
-            Scenario::B => "a message counts when its receiver has it",
+            Scenario::B => "a message counts once it reaches its receiver",
             _ => self.accept_guarantee(),
         });
         let syncs = self.count_syncs(target).await?;
         let verdict = if syncs < 1.0 {
-            "does not sync before it answers"
+            "does not sync before responding"
         } else {
-            "syncs before it answers"
+            "syncs before responding"
         };
-        log(&format!("{verdict} ({syncs:.1} calls a message)"));
+        log(&format!("{verdict} ({syncs:.1} calls per message)"));
         let loads = match scenario {
             Scenario::B => online_delivery::loads(plan).to_vec(),
             _ => vec![(
@@ -205,7 +206,7 @@ impl Baseline {
         }
     }
 
-    /// How messages are sent. `None`: there are none.
+    /// Returns the messaging protocol, or `None` if the system does not handle messages.
     fn protocol(self) -> Option<Protocol> {
         Some(match self {
             Self::JetStream => Protocol::Nats,
@@ -223,8 +224,8 @@ impl Baseline {
         }
     }
 
-    /// Sync calls per message, with one sender and one message in flight. A system that syncs before it answers makes
-    /// at least one call for each message.
+    /// Measures sync calls per message, with one sender and one message in flight. A system that
+    /// syncs before responding makes at least one call per message.
     async fn count_syncs(self, target: &Target) -> Result<f64> {
         let load = Load::Sends(Sends {
             senders: TRACED_SENDER,

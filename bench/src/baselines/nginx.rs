@@ -1,4 +1,4 @@
-//! nginx: one node, which keeps files where clients put them.
+//! Single-node nginx, which stores files at the path that the client chooses.
 
 use std::fs;
 use std::path::Path;
@@ -22,7 +22,8 @@ pub(super) async fn start(directory: &Path) -> Result<System> {
     Ok(system)
 }
 
-/// The configuration: one process, so that its processor time is easy to count. It serves files without copying them.
+/// Returns the configuration: a single process, so that its CPU time is easy to measure, and
+/// zero-copy file serving.
 fn config_text(address: &str, directory: &Path) -> String {
     format!(
         "daemon off;\nmaster_process off;\nuser root;\npid {directory}/nginx.pid;\nerror_log {directory}/errors.log;\n\

@@ -1,4 +1,5 @@
-//! Prosody: one node, because it has no cluster. It keeps accounts and waiting messages in files, one for each user.
+//! Single-node Prosody, which does not support clustering. It stores accounts and offline messages
+//! in per-user files.
 
 use std::fs;
 use std::path::Path;
@@ -30,7 +31,7 @@ pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System
     Ok(system)
 }
 
-/// The configuration, without encryption and limits, and with only the modules that the loads use.
+/// Returns the configuration: no encryption, no limits, and only the modules that the loads need.
 fn config_text(port: u16, data: &Path) -> String {
     format!(
         "run_as_root = true\npidfile = \"{data}.pid\"\ndata_path = \"{data}\"\nlog = {{ warn = \"*console\" }}\n\

@@ -1,4 +1,4 @@
-//! RabbitMQ: three nodes, and quorum queues with a replica on each.
+//! Three-node RabbitMQ cluster, with quorum queues replicated on every node.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use super::system::System;
 use crate::wire::Amqp;
 
 const NODES: u16 = 3;
-/// From Debian's package. The script in `PATH` changes the user.
+/// Installed by Debian's package. The wrapper in `PATH` would switch users.
 const SERVER_SCRIPT: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
 pub(super) async fn start(directory: &Path, queues: u32) -> Result<System> {
@@ -21,7 +21,8 @@ pub(super) async fn start(directory: &Path, queues: u32) -> Result<System> {
     for k in 1..=NODES {
         spawn(&mut system, &erlang, base, k)?;
         system.servers.push(format!("127.0.0.1:{}", base + k));
-        // The other nodes join the first, so it must be running. The second and third could start together.
+        // The other nodes join the first, so it must be running. The second and third could start
+        // concurrently.
         system.wait_listening().await?;
     }
     let nodes = format!(
@@ -31,7 +32,7 @@ pub(super) async fn start(directory: &Path, queues: u32) -> Result<System> {
     erlang
         .evaluate(&format!("{NODES} = length({nodes})"))
         .await?;
-    // A queue's first leader is the node that creates the queue.
+    // A queue's initial leader is the node that declares it.
     for (queue, server) in (0..queues).zip(system.servers.iter().cycle()) {
         let mut amqp = Amqp::open(server).await?;
         amqp.declare_quorum_queue(queue).await?;
@@ -61,9 +62,9 @@ fn spawn(system: &mut System, erlang: &Erlang, base: u16, k: u16) -> Result<()> 
         .env("RABBITMQ_MNESIA_BASE", &node_dir)
         .env("RABBITMQ_LOG_BASE", &node_dir)
         .env("RABBITMQ_DIST_PORT", (base + 100 + k).to_string())
-        // Three nodes share the processors, so no node may bind threads to one.
+        // The three nodes share the CPUs, so disable thread pinning.
         .env("RABBITMQ_SCHEDULER_BIND_TYPE", "u")
-        // With this setting the script becomes the node, instead of starting it as another process.
+        // Makes the script exec the node instead of spawning it as a child process.
         .env("RABBITMQ_ALLOW_INPUT", "true")
         .env(
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",

@@ -1,4 +1,4 @@
-//! Roost itself, but with clients that speak XMPP, for a comparison with the other servers of XMPP.
+//! Roost with XMPP clients, for comparison with other XMPP servers.
 
 use std::num::NonZeroU32;
 use std::path::Path;
@@ -35,7 +35,8 @@ pub(super) async fn start(directory: &Path, plan: &Plan, accounts: &[Users]) -> 
     Ok(system)
 }
 
-/// The user's name, and the device's key for the password: the `ClientKey` of SCRAM-SHA-256 (RFC 5802), with the name as salt.
+/// Returns the user name and the device key derived from the password: the SCRAM-SHA-256
+/// `ClientKey` (RFC 5802), salted with the name.
 fn account(user: u32) -> (String, Bytes) {
     let (name, password) = (xmpp::name(user), xmpp::password(user));
     let mut salted = [0; 32];

@@ -1,4 +1,4 @@
-//! Counts how often processes ask the kernel to make data durable.
+//! Counts the sync system calls of a set of processes.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,21 +10,21 @@ use tokio::task::JoinHandle;
 
 /// The system calls that make data durable.
 const SYNC_CALLS: &str = "fsync,fdatasync,sync_file_range,msync,sync,syncfs";
-/// Time-out until strace is attached.
+/// Timeout for strace to attach.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running strace that counts.
+/// A running strace process that records sync calls.
 pub(super) struct Trace {
     child: Child,
-    /// Read continuously: a full pipe would block strace, and with it the traced processes.
+    /// Drained continuously, because a full pipe would block strace and the traced processes.
     lines: JoinHandle<std::io::Result<String>>,
 }
 
 impl Trace {
-    /// Traces all threads of these processes.
+    /// Attaches to all threads of the given processes.
     ///
     /// # Errors
-    /// When strace is not installed or not permitted.
+    /// Fails if strace is not installed or lacks permission.
     pub(super) async fn attach(pids: &[u32]) -> Result<Self> {
         let mut strace = Command::new("strace");
         strace.args(["-f", "-e", SYNC_CALLS]);
@@ -37,13 +37,13 @@ impl Trace {
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
-            .context("cannot start strace")?;
-        let mut stderr = BufReader::new(child.stderr.take().context("its errors are piped")?);
+            .context("failed to start strace")?;
+        let mut stderr = BufReader::new(child.stderr.take().context("stderr is piped")?);
         let mut line = String::new();
         let attached = stderr.read_line(&mut line);
         let bytes = tokio::time::timeout(ATTACH_TIMEOUT, attached)
             .await
-            .context("strace does not attach")??;
+            .context("timed out waiting for strace to attach")??;
         anyhow::ensure!(bytes > 0 && line.contains("attached"), "strace: {line}");
         let lines = tokio::spawn(async move {
             let mut text = String::new();
@@ -52,12 +52,12 @@ impl Trace {
         Ok(Self { child, lines })
     }
 
-    /// Ends the trace, and returns the number of calls.
+    /// Stops tracing and returns the number of calls.
     ///
     /// # Errors
-    /// When strace has failed before.
+    /// Fails if strace has already exited.
     pub(super) async fn stop(mut self) -> Result<usize> {
-        let pid = self.child.id().context("strace ended early")?;
+        let pid = self.child.id().context("strace exited early")?;
         Command::new("kill")
             .args(["-INT", &pid.to_string()])
             .status()
@@ -68,7 +68,7 @@ impl Trace {
     }
 }
 
-/// One line per call. An interrupted call has a second line with "resumed", which does not count.
+/// Counts one line per call, ignoring the extra "resumed" line of an interrupted call.
 fn count_calls(text: &str) -> usize {
     let names: Vec<&str> = SYNC_CALLS.split(',').collect();
     let is_call = |line: &&str| {

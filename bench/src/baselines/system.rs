@@ -1,4 +1,4 @@
-//! A running rival: its processes, its data, and its addresses.
+//! A running baseline system: its processes, data and addresses.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -11,24 +11,25 @@ use tokio::process::{Child, Command};
 
 use crate::roost::Roost;
 
-/// Between two attempts to connect while a rival starts.
+/// Interval between connection attempts while a baseline starts.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time-out until killed processes have ended.
+/// Timeout for killed processes to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The processes and data of a rival. Dropping it kills the processes and removes the data.
+/// Processes and data of a baseline. Dropping it kills the processes and removes the data.
 pub(super) struct System {
     pub(super) directory: PathBuf,
-    /// `host:port` each. For TLS followed by a space and the file of the certificate to trust.
+    /// Server addresses as `host:port`. For TLS, each is followed by a space and the path of the
+    /// certificate to trust.
     pub(super) servers: Vec<String>,
     children: Vec<Child>,
-    /// A cluster of Roost instead of `children`.
+    /// A Roost cluster, used instead of `children`.
     pub(super) roost: Option<Roost>,
 }
 
 impl System {
-    /// Empties the directory. No process runs yet.
+    /// Empties the directory, without starting any process.
     pub(super) fn new(directory: &Path) -> Result<Self> {
         if directory.exists() {
             fs::remove_dir_all(directory)?;
@@ -49,7 +50,7 @@ impl System {
         }
     }
 
-    /// Starts a process of this system. Its output goes to `NAME.log`.
+    /// Spawns one of the system's processes, logging its output to `NAME.log`.
     pub(super) fn spawn(&mut self, name: &str, command: &mut Command) -> Result<()> {
         let log = fs::File::create(self.directory.join(name).with_extension("log"))?;
         let child = command
@@ -60,23 +61,23 @@ impl System {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| {
-                format!("cannot start {name}; `cargo xtask bench --peers` installs it")
+                format!("failed to start {name}; install it with `cargo xtask bench --peers`")
             })?;
         self.children.push(child);
         Ok(())
     }
 
-    /// Returns when all servers listen.
+    /// Waits until all servers are listening.
     pub(super) async fn wait_listening(&mut self) -> Result<()> {
         let deadline = Instant::now() + READY_TIMEOUT;
         for server in &self.servers {
             while let Err(error) = TcpStream::connect(server).await {
                 for child in &mut self.children {
                     let ended = child.try_wait()?;
-                    ensure!(ended.is_none(), "a process ended: {ended:?}");
+                    ensure!(ended.is_none(), "a process exited: {ended:?}");
                 }
                 if Instant::now() > deadline {
-                    bail!("no process listens on {server}: {error}");
+                    bail!("no process is listening on {server}: {error}");
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -87,7 +88,7 @@ impl System {
 
 impl Drop for System {
     fn drop(&mut self) {
-        // A process that has ended needs no signal.
+        // Killing a process that has already exited may fail, which is harmless.
         self.children
             .iter_mut()
             .for_each(|child| drop(child.start_kill()));
@@ -96,7 +97,7 @@ impl Drop for System {
         while self.children.iter_mut().any(is_running) && Instant::now() < deadline {
             thread::sleep(POLL_INTERVAL);
         }
-        // Files that are left only use disk space, and the next run in this directory removes them.
+        // Leftover files only waste disk space, and the next run in this directory removes them.
         drop(fs::remove_dir_all(&self.directory));
     }
 }

@@ -1,4 +1,5 @@
-//! One sender's open messages to one recipient: their positions, and the retry after a temporary rejection.
+//! Pending messages from one sender to one recipient: their positions, and retries after a
+//! retryable rejection.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -8,44 +9,44 @@ use anyhow::{Context as _, Result, ensure};
 use roost_client::wire::v1::{Code, SendResponse, Status};
 use uuid::Uuid;
 
-/// The open messages of one conversation.
+/// The pending messages of one conversation.
 pub(crate) struct Conversation {
     producer_id: u64,
-    /// The position of the next message.
+    /// Position of the next message.
     position: u64,
-    /// Messages without a final answer, in order.
+    /// Messages without a final response, in order.
     pending: VecDeque<Message>,
     in_flight: usize,
-    /// Set after a temporary rejection: nothing is sent until nothing is in flight.
+    /// Set after a retryable rejection. Sending pauses until nothing is in flight.
     stalled: Option<NeedsNewProducer>,
-    /// Accepted messages with their seq. The recipient has not acknowledged them yet.
+    /// Accepted messages, with their seq, that the recipient has not yet acknowledged.
     accepted: VecDeque<(u64, Instant)>,
     delivered_up_to: u64,
-    /// Beyond that: messages of which only each single one is known to be delivered.
+    /// Seqs above `delivered_up_to` that were individually reported as delivered.
     delivered: BTreeSet<u64>,
 }
 
 type NeedsNewProducer = bool;
 
-/// One open message.
+/// A pending message.
 #[derive(Clone, Debug)]
 pub(crate) struct Message {
     pub(crate) id: Uuid,
     pub(crate) producer_id: u64,
     pub(crate) position: u64,
     pub(crate) sent_at_ms: u64,
-    /// When the message was due. Latencies count from this time.
+    /// Scheduled send time, from which latencies are measured.
     pub(crate) due: Instant,
 }
 
-/// What the sender must do after an answer.
+/// The outcome of a send response.
 #[derive(Debug, PartialEq)]
 pub(crate) enum SendOutcome {
-    /// The message that was due at this time has been accepted.
+    /// The message with this due time was accepted.
     Accepted(Instant),
     /// A message was rejected permanently.
     Rejected,
-    /// A message must be sent again, but not yet.
+    /// A message must be resent later.
     RetryLater,
 }
 
@@ -63,7 +64,8 @@ impl Conversation {
         }
     }
 
-    /// Adds a new message. Returns it if it must be sent now; a stalled conversation returns `None`.
+    /// Adds a message. Returns it if it should be sent now, or `None` if the conversation is
+    /// stalled.
     pub(crate) fn push(&mut self, id: Uuid, sent_at_ms: u64, due: Instant) -> Option<Message> {
         let message = Message {
             id,
@@ -79,43 +81,48 @@ impl Conversation {
         can_send.then_some(message)
     }
 
-    /// Takes an answer. Final answers come in the order of the messages. A temporary rejection may overtake them, because a server
-    /// rejects messages above the user's limit immediately.
+    /// Handles a send response. Final responses arrive in message order. A retryable rejection may
+    /// overtake them, because the server immediately rejects messages over the user's limit.
     ///
     /// # Errors
-    /// When an answer is out of order, which is an error of the server.
+    /// Fails if a response is out of order, which is a server bug.
     pub(crate) fn handle_response(&mut self, response: &SendResponse) -> Result<SendOutcome> {
         self.in_flight = self
             .in_flight
             .checked_sub(1)
-            .context("an answer to nothing")?;
+            .context("received a response with no message in flight")?;
         if let Some(error) = response.error.as_ref().filter(|error| error.retryable) {
             let needs_new_producer =
                 matches!(error.code(), Code::UnknownProducer | Code::PositionGap);
             self.stalled.get_or_insert(needs_new_producer);
             return Ok(SendOutcome::RetryLater);
         }
-        let front = self.pending.front().context("an answer to nothing")?;
+        let front = self
+            .pending
+            .front()
+            .context("received a response with no message pending")?;
         ensure!(
             Uuid::parse_str(&response.id).ok() == Some(front.id),
-            "answers out of order"
+            "responses are out of order"
         );
         let due = front.due;
         self.pending.pop_front();
         if response.status() == Status::Rejected {
             return Ok(SendOutcome::Rejected);
         }
-        let message_ref = response.message_ref.context("accepted without a place")?;
+        let message_ref = response
+            .message_ref
+            .context("accepted response has no message ref")?;
         self.accepted.push_back((message_ref.seq, due));
         Ok(SendOutcome::Accepted(due))
     }
 
-    /// Whether messages must be sent again after a pause: nothing is in flight any more.
+    /// Whether messages need to be resent after a delay and none are in flight.
     pub(crate) fn is_stalled(&self) -> bool {
         self.stalled.is_some() && self.in_flight == 0
     }
 
-    /// After the pause: all open messages in order, to be sent again.
+    /// Returns all pending messages in order, for resending after the delay.
     pub(crate) fn resend(&mut self) -> impl Iterator<Item = Message> {
         if self.stalled.take() == Some(true) {
             self.producer_id = new_producer_id();
@@ -128,17 +135,17 @@ impl Conversation {
         self.pending.iter().cloned()
     }
 
-    /// The recipient has acknowledged everything up to this seq.
+    /// Records that the recipient has acknowledged everything up to `up_to_seq`.
     pub(crate) fn delivered(&mut self, up_to_seq: u64) {
         self.delivered_up_to = self.delivered_up_to.max(up_to_seq);
     }
 
-    /// All members of the group have acknowledged these messages.
+    /// Records that all group members have acknowledged these messages.
     pub(crate) fn mark_range_delivered(&mut self, seqs: RangeInclusive<u64>) {
         self.delivered.extend(seqs);
     }
 
-    /// Removes the next message that is accepted and delivered, and returns when it was due.
+    /// Removes the next message that is both accepted and delivered, and returns its due time.
     pub(crate) fn pop_delivered(&mut self) -> Option<Instant> {
         let (up_to, individual) = (self.delivered_up_to, &mut self.delivered);
         let completed = self
@@ -147,13 +154,13 @@ impl Conversation {
         completed.map(|(_, due)| due)
     }
 
-    /// Forgets accepted messages, for senders that do not wait for receipts.
+    /// Discards accepted messages, for senders that do not wait for receipts.
     pub(crate) fn clear_accepted(&mut self) {
         self.accepted.clear();
     }
 }
 
-/// Random, and never 0.
+/// Generates a random, nonzero producer ID.
 fn new_producer_id() -> u64 {
     (Uuid::new_v4().as_u128() as u64) | 1
 }

@@ -1,4 +1,4 @@
-//! People who write to a group whose members are all connected, or the same to each member alone.
+//! Users that send to a group whose members are all online, or to each member individually.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use crate::users::{self, Users};
 
 /// The sessions of one group.
 struct GroupSessions {
-    /// `None`: its messages go to each member alone.
+    /// The group's address, or `None` to send to each member individually.
     address: Option<String>,
     sender: Session,
     others: Users,
@@ -50,7 +50,7 @@ pub(super) async fn open(
             .buffered(OPEN_CONCURRENCY);
         opened.push(GroupSessions {
             address,
-            sender: sessions.try_next().await?.context("a group has members")?,
+            sender: sessions.try_next().await?.context("group has no members")?,
             others,
             receivers: sessions.try_collect().await?,
         });
@@ -82,5 +82,5 @@ async fn create_group(accounts: &Accounts, owner: u32, others: Users) -> Result<
     let owner = accounts.login(&users::credentials(owner))?;
     let others = others.iter().map(users::name).collect();
     let group = owner.create_group("bench", others).await;
-    Ok(group.context("cannot create a group")?.group)
+    Ok(group.context("failed to create a group")?.group)
 }

@@ -1,4 +1,4 @@
-//! Sessions that attach and then do nothing.
+//! Sessions that attach and then stay idle.
 
 use anyhow::Result;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -16,7 +16,8 @@ pub(super) async fn open(servers: &[Endpoint], users: Users) -> Result<Start> {
         .await?;
     Ok(Box::new(move |tasks: &mut Tasks| {
         for mut session in sessions {
-            // Nothing arrives. The task ends only when the session breaks, and that ends the run.
+            // No frames are expected. The task exits only if the session breaks, which ends the
+            // run.
             tasks.spawn_local(async move { session.next().await.map(drop) });
         }
     }))

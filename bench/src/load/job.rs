@@ -1,4 +1,4 @@
-//! What one generator process does. The coordinator sends it as one line of JSON.
+//! The job of one generator process, which the coordinator sends as one line of JSON.
 
 use std::path::PathBuf;
 
@@ -9,38 +9,40 @@ use tokio::task::JoinSet;
 use crate::users::Users;
 use crate::wire::Protocol;
 
-/// Sessions that one process opens at the same time.
+/// Number of sessions that one process opens concurrently.
 pub(super) const OPEN_CONCURRENCY: usize = 64;
 
-/// A load and the servers that get it.
+/// A load and its target servers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
-    /// The protocol of a rival's servers. `None`: Roost's own.
+    /// Protocol of a baseline's servers, or `None` for Roost's native protocol.
     pub(crate) rival: Option<Protocol>,
-    /// Senders and pairs are spread over them: URLs of Roost, `host:port` of others.
+    /// Servers across which senders and pairs are spread: URLs for Roost, `host:port` for
+    /// baselines.
     pub(crate) servers: Vec<String>,
-    /// The certificate of Roost's servers, as a PEM file. `None`: without TLS.
+    /// PEM file with the certificate of Roost's servers, or `None` for plaintext.
     pub(crate) certificate: Option<PathBuf>,
     pub(crate) load: Load,
 }
 
-/// What the users of a job do.
+/// The workload of a job.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Load {
-    /// Messages to users that are offline.
+    /// Messages to offline users.
     Sends(Sends),
-    /// As `Sends`, but all senders are connections of the first one. Not for rivals.
+    /// Like `Sends`, but all connections belong to the first sender. Roost only.
     Flood(Sends),
     /// Messages from each sender to its own receiver, which is connected to another server.
     Pairs(Pairs),
-    /// Users connect and then do nothing.
+    /// Users connect and then stay idle.
     Idle(Users),
-    /// This number of messages waits for each user: all connect at once, receive the messages and acknowledge them.
+    /// All users connect simultaneously, and each receives and acknowledges the given number of
+    /// queued messages.
     Storm(Users, u64),
-    /// Pairs whose sessions may break, with this number of messages of all senders together: each is accounted for. Not
-    /// for rivals.
+    /// Reliable pairs, whose sessions may break, with the total message count across all senders.
+    /// Every message is tracked. Roost only.
     Careful(Pairs, u64),
-    /// Messages to the members of groups, who are all connected. Not for rivals.
+    /// Messages to groups whose members are all online. Roost only.
     Groups(Groups),
 }
 
@@ -50,9 +52,9 @@ pub(crate) struct Sends {
     pub(crate) recipients: Users,
     pub(crate) choice: RecipientChoice,
     pub(crate) body_bytes: usize,
-    /// For rivals only a window.
+    /// Baselines only support a window.
     pub(crate) pace: Pace,
-    /// Messages of all senders together, after which the job is finished. `None`: the job has no end.
+    /// Total message count across all senders, or `None` to run indefinitely.
     pub(crate) messages: Option<u64>,
 }
 
@@ -66,42 +68,42 @@ pub(crate) struct Pairs {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Groups {
-    /// The members of all groups together.
+    /// The members of all groups combined.
     pub(crate) members: Users,
-    /// Members of each group. One of them writes.
+    /// Members per group, one of whom sends.
     pub(crate) size: u32,
-    /// Whether there are groups. Otherwise he writes to the other members one by one.
+    /// Whether to create groups. Otherwise, the sender messages each other member individually.
     pub(crate) is_shared: bool,
     pub(crate) body_bytes: usize,
     pub(crate) pace: Pace,
 }
 
-/// How a sender chooses the next recipient.
+/// Strategy for choosing the next recipient.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum RecipientChoice {
     /// At random.
     Any,
-    /// In turn, so that all recipients get the same number of messages.
+    /// Round-robin, so that all recipients get the same number of messages.
     InTurn,
 }
 
-/// How fast the senders send.
+/// The senders' pacing.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Pace {
-    /// Closed loop: each sender always has this number of messages in flight.
+    /// Closed loop: each sender keeps this many messages in flight.
     Window(usize),
-    /// Open loop: this number of messages per second, all senders together, even if the server does not keep up.
-    /// Latencies count from the time when a message was due, so they include stalls of the server.
+    /// Open loop: this many messages per second across all senders, even if the server falls
+    /// behind. Latency is measured from a message's due time, so it includes server stalls.
     PerSecond(f64),
 }
 
-/// The tasks of a load. It is finished when all of them have ended.
+/// The tasks of a load, which finishes when all of them have exited.
 pub(super) type Tasks = JoinSet<Result<()>>;
 /// Starts the tasks of a load whose sessions are open.
 pub(super) type Start = Box<dyn FnOnce(&mut Tasks)>;
 
 impl Job {
-    /// Divides the job among at most `parts` processes.
+    /// Splits the job across at most `parts` processes.
     pub(crate) fn split(&self, parts: u32) -> Vec<Self> {
         let loads = self.load.split(parts).into_iter();
         loads
@@ -144,14 +146,14 @@ impl Load {
                 let parts = users.split(parts).into_iter();
                 parts.map(|users| Self::Storm(users, messages)).collect()
             }
-            // One process is enough: such a load is small, or held back by the servers.
+            // One process is enough: these loads are small or throttled by the servers.
             Self::Careful(..) | Self::Flood(_) | Self::Groups(_) => vec![self],
         }
     }
 }
 
 impl Sends {
-    /// The messages of the `n`th of `senders` senders.
+    /// Returns the message count for the `n`th of `senders` senders.
     pub(super) fn share(&self, n: u64, senders: u64) -> Option<u64> {
         let share = |all| all / senders + u64::from(n < all % senders);
         self.messages.map(share)
@@ -167,7 +169,7 @@ impl Pace {
     }
 }
 
-/// The server of the `n`th session.
+/// Returns the server for the `n`th session.
 pub(super) fn server(servers: &[String], n: u32) -> &str {
     &servers[n as usize % servers.len()]
 }

@@ -1,12 +1,13 @@
-//! How long a message that a group has accepted takes to its last member.
+//! Latency from the acceptance of a group message to its delivery to the last member.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// The messages that some members do not have yet, by the time when they were due. No two messages of a process have the same.
+/// Messages that have not yet reached every member, keyed by due time, which is unique within a
+/// process.
 #[derive(Default)]
 pub(super) struct LastMemberTracker {
-    /// How many members get each message. 0: messages go to no group.
+    /// Number of members that receive each message, or 0 if messages are not sent to a group.
     members: u32,
     pending: HashMap<Instant, PendingMessage>,
 }
@@ -25,12 +26,14 @@ impl LastMemberTracker {
         }
     }
 
-    /// The sender has learned that the message is accepted. Returns the result if all members have it already.
+    /// Records that the sender saw the message accepted. Returns the latency if all members have
+    /// already received it.
     pub(super) fn record_accepted(&mut self, due: Instant) -> Option<Duration> {
         self.update(due, |message| message.accepted = Some(Instant::now()))
     }
 
-    /// A member has the message. Returns the result if it was the last one, and the sender knows that the message is accepted.
+    /// Records a delivery to one member. Returns the latency if this was the last member and the
+    /// sender has seen the message accepted.
     pub(super) fn record_delivered(&mut self, due: Instant) -> Option<Duration> {
         self.update(due, |message| message.reached += 1)
     }

@@ -1,8 +1,10 @@
-//! The load of one generator process: the orders of the coordinator, and the events sent back.
+//! A generator process: its load, the orders it receives from the coordinator, and the events it
+//! sends back.
 //!
-//! A generator is this same program, started as `bench worker`. It reads its [`Job`] as one line of JSON from standard
-//! input, opens its sessions, and then follows the [`Order`]s on the next lines. It writes one [`Event`] per line. It
-//! runs in one thread, because it shares the processors with the servers that it measures.
+//! A generator is this same binary, started as `bench worker`. It reads its [`Job`] from standard
+//! input as one line of JSON, opens its sessions, and then executes the [`Order`]s on subsequent
+//! lines. It writes one [`Event`] per line. It is single-threaded, because it shares the CPUs with
+//! the servers under test.
 
 mod baselines;
 mod bodies;
@@ -34,40 +36,40 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines, Stdin};
 use tokio::task::LocalSet;
 
-/// Between two progress events.
+/// Interval between progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Orders of the coordinator after the job.
+/// Commands that the coordinator sends after the job.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
     /// Start the load.
     Go,
-    /// The warm-up is over: reset the counts.
+    /// End the warm-up and reset the counters.
     Measure,
-    /// Report the counts, and end.
+    /// Report the results and exit.
     Stop,
 }
 
-/// Reports of a generator.
+/// Events that a generator reports.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Event {
-    /// All sessions that the job begins with are open.
+    /// The job's initial sessions are all open.
     Ready,
-    /// Messages done since the measurement began.
+    /// Messages completed since the measurement began.
     Progress(u64),
-    /// A job with a fixed number of messages is finished.
+    /// A job with a fixed number of messages has finished.
     Finished,
-    /// The answer to [`Order::Stop`].
+    /// The response to [`Order::Stop`].
     Outcome(Box<Outcome>),
-    /// The job failed, for this reason.
+    /// The job failed for the given reason.
     Failed(String),
 }
 
-/// Does the job from standard input. A broken session or a wrong answer of the server is reported on standard output,
-/// because this process cannot end by itself while it waits for orders.
+/// Runs the job read from standard input. A broken session or an invalid server response is
+/// reported on standard output, because this process cannot exit while it is waiting for orders.
 ///
 /// # Errors
-/// When the report cannot be written.
+/// Fails if the report cannot be written.
 pub(crate) async fn worker() -> Result<()> {
     match LocalSet::new().run_until(run_job()).await {
         Ok(()) => Ok(()),
@@ -77,7 +79,7 @@ pub(crate) async fn worker() -> Result<()> {
 
 async fn run_job() -> Result<()> {
     let mut orders = BufReader::new(tokio::io::stdin()).lines();
-    let job = next_line(&mut orders).await?.context("no job came")?;
+    let job = next_line(&mut orders).await?.context("no job received")?;
     let recorder = Rc::new(Recorder::new());
     let mut start = Some(open(job, Rc::clone(&recorder)).await?);
     emit(&Event::Ready)?;
@@ -86,11 +88,11 @@ async fn run_job() -> Result<()> {
     loop {
         tokio::select! {
             order = next_line(&mut orders) => match order? {
-                Some(Order::Go) => start.take().context("told to go twice")?(&mut tasks),
+                Some(Order::Go) => start.take().context("received the go order twice")?(&mut tasks),
                 Some(Order::Measure) => recorder.clear(),
                 Some(Order::Stop) => return emit(&Event::Outcome(Box::new(recorder.outcome()))),
-                // The coordinator has ended, so the counts are not needed.
-                None => bail!("the coordinator ended"),
+                // The coordinator has exited, so the results are not needed.
+                None => bail!("the coordinator exited"),
             },
             Some(result) = tasks.join_next() => {
                 result??;
@@ -103,7 +105,7 @@ async fn run_job() -> Result<()> {
     }
 }
 
-/// Opens the sessions of the job.
+/// Opens the job's sessions.
 async fn open(job: Job, recorder: Rc<Recorder>) -> Result<Start> {
     let Job {
         rival: baseline_protocol,

@@ -1,4 +1,4 @@
-//! When each sender sends its next message.
+//! Send pacing.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -7,15 +7,15 @@ use tokio::sync::mpsc;
 
 use super::job::Pace;
 
-/// When one sender sends its next message.
+/// Determines when a sender sends its next message.
 pub(super) enum SenderPace {
-    /// As soon as fewer than this number of messages are in flight.
+    /// As soon as fewer than this many messages are in flight.
     Window(usize),
-    /// At the times that the pacer gives.
+    /// At the times scheduled by the pacer.
     Due(mpsc::UnboundedReceiver<Instant>),
 }
 
-/// One pace for each sender. In open loop the senders take turns.
+/// Returns one pace per sender. In open loop, senders are scheduled round-robin.
 pub(super) fn paces(pace: Pace, senders: usize) -> Vec<SenderPace> {
     match pace {
         Pace::Window(window) => (0..senders).map(|_| SenderPace::Window(window)).collect(),
@@ -28,10 +28,11 @@ pub(super) fn paces(pace: Pace, senders: usize) -> Vec<SenderPace> {
     }
 }
 
-/// Open loop: gives the senders their turns, evenly spaced, independently of the server. Ends when a sender has ended.
+/// Starts the open-loop pacer, which schedules senders at even intervals regardless of the server's
+/// progress. It stops when a sender exits.
 ///
-/// The pacer has its own thread, because the runtime's timers have a resolution of only 1 ms, too coarse for the
-/// latencies to be measured.
+/// The pacer runs on its own thread, because the runtime's 1 ms timer resolution is too coarse for
+/// the latencies being measured.
 pub(super) fn start(per_second: f64, senders: Vec<mpsc::UnboundedSender<Instant>>) {
     let interval = Duration::from_secs_f64(1.0 / per_second);
     thread::spawn(move || {

@@ -1,5 +1,5 @@
-//! Pairs whose sender and receiver are both connected. Each message takes the whole path: to the receiver, and back to
-//! the sender as *delivered*.
+//! Pairs with both sender and receiver online. Each message makes the full round trip: to the
+//! receiver, and back to the sender as *delivered*.
 
 use std::rc::Rc;
 
@@ -22,7 +22,7 @@ pub(super) async fn open(
     recorder: Rc<Recorder>,
 ) -> Result<Start> {
     let senders = attach_all(servers, pairs.senders, 0).await?;
-    // One server further than the sender, so that a message crosses from one node to another.
+    // Use the server after the sender's, so that messages cross nodes.
     let receivers = attach_all(servers, pairs.receivers, 1).await?;
     Ok(Box::new(move |tasks: &mut Tasks| {
         for session in receivers {

@@ -1,4 +1,4 @@
-//! One receiver: takes entries, checks that none is missing or doubled, and acknowledges each frame.
+//! A receiver, which consumes entries, checks for gaps and duplicates, and acknowledges each frame.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use roost_client::wire::v1::{Ack, Cursor, Entries, Kind};
 use super::recorder::Recorder;
 use super::session::Session;
 
-/// Time-out for the next frame while messages or answers are outstanding.
+/// Timeout for the next frame while messages or responses are outstanding.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An attached session, which starts at the cursor that its device has acknowledged.
+/// An attached session that starts at its device's acknowledged cursor.
 pub(super) struct Receiver {
     session: Session,
     recorder: Rc<Recorder>,
@@ -35,7 +35,7 @@ impl Receiver {
     /// Receives until an error occurs.
     ///
     /// # Errors
-    /// When the session breaks, or an entry is missing or comes twice.
+    /// Fails if the session breaks, or an entry is missing or duplicated.
     pub(super) async fn run(mut self) -> Result<()> {
         loop {
             self.handle_next_frame().await?;
@@ -45,14 +45,14 @@ impl Receiver {
     /// Receives until the first `messages` entries are acknowledged.
     ///
     /// # Errors
-    /// As [`Receiver::run`], and when no frame arrives in time.
+    /// Same as [`Receiver::run`]. Also fails if no frame arrives in time.
     pub(super) async fn receive_until_acked(mut self, messages: u64) -> Result<Session> {
         while self.acked_seq < messages {
             let result = tokio::time::timeout(FRAME_TIMEOUT, self.handle_next_frame()).await;
             result.with_context(|| {
                 let (received, acked) = (self.last_seq, self.acked_seq);
                 format!(
-                    "{received} of {messages} messages came, {acked} are acknowledged, then nothing"
+                    "timed out with {received} of {messages} messages received and {acked} acknowledged"
                 )
             })??;
         }
@@ -64,11 +64,11 @@ impl Receiver {
             In::Entries(entries) => self.on_entries(&entries),
             In::Ack(ack) => {
                 ensure!(ack.error.is_none(), "an ack was rejected: {:?}", ack.error);
-                self.acked_seq = ack.cursor.context("an ack without cursor")?.seq;
+                self.acked_seq = ack.cursor.context("ack has no cursor")?.seq;
                 Ok(())
             }
             In::Receipts(_) => Ok(()),
-            other => bail!("a receiver was sent {other:?}"),
+            other => bail!("receiver got an unexpected frame: {other:?}"),
         }
     }
 
@@ -77,7 +77,7 @@ impl Receiver {
         for entry in &entries.entries {
             ensure!(
                 entry.seq == self.last_seq + 1,
-                "entry {} came after {}",
+                "entry {} arrived after {}",
                 entry.seq,
                 self.last_seq
             );
@@ -85,9 +85,9 @@ impl Receiver {
             let envelope = entry
                 .envelope
                 .as_ref()
-                .context("an entry without envelope")?;
+                .context("an entry has no envelope")?;
             if envelope.kind() == Kind::Notice {
-                // The group was created.
+                // The group creation notice.
                 continue;
             }
             self.recorder.record_delivered(&envelope.body)?;

@@ -1,4 +1,4 @@
-//! The choice of the next recipient.
+//! Recipient selection.
 
 use super::job::RecipientChoice;
 use crate::users::Users;
@@ -11,10 +11,11 @@ pub(super) struct Recipients {
 }
 
 impl Recipients {
-    /// For the `n`th of `senders` senders.
+    /// Creates the selector for the `n`th of `senders` senders.
     pub(super) fn new(users: Users, choice: RecipientChoice, n: u64, senders: u64) -> Self {
         let state = match choice {
-            // Multiplied by an odd number, the states are far apart, so that no two senders make the same choices.
+            // Multiplying by an odd constant spreads the seeds, so that no two senders make the
+            // same choices.
             RecipientChoice::Any => (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15),
             RecipientChoice::InTurn => n * u64::from(users.count) / senders,
         };
@@ -27,7 +28,7 @@ impl Recipients {
 
     pub(super) fn next(&mut self) -> u32 {
         match self.choice {
-            // Marsaglia's xorshift: cheap, and random enough for this choice.
+            // Marsaglia's xorshift: cheap, and random enough here.
             RecipientChoice::Any => {
                 self.state ^= self.state << 13;
                 self.state ^= self.state >> 7;

@@ -1,4 +1,4 @@
-//! Pairs that use the client library, for rows that break sessions. Each message is accounted for.
+//! Pairs that use the client library, for scenarios that break sessions. Every message is tracked.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use super::pacer::{SenderPace, paces};
 use super::recorder::Recorder;
 use crate::users;
 
-/// After this time without any news, missing messages count as lost.
+/// Time without progress after which missing messages count as lost.
 const LOSS_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn open(
@@ -87,7 +87,7 @@ struct Message {
 impl Pair {
     async fn run(mut self, pace: SenderPace) -> Result<()> {
         let SenderPace::Due(mut due_rx) = pace else {
-            anyhow::bail!("a careful pair works in open loop");
+            anyhow::bail!("reliable pairs only support open loop");
         };
         let mut worst = Duration::ZERO;
         let mut last_progress = Instant::now();
@@ -102,13 +102,13 @@ impl Pair {
                     let message = &mut self.messages[n];
                     ensure!(response?.is_accepted(), "a message was rejected permanently");
                     message.accepted = true;
-                    self.recorder.record_accepted(message.due.context("it was sent")?);
+                    self.recorder.record_accepted(message.due.context("the message was sent")?);
                     outstanding -= usize::from(message.seen);
                 }
                 Some(incoming) = self.entries.next() => {
                     if let Some(n) = self.handle_incoming(incoming)? {
                         let message = &mut self.messages[n];
-                        let due = message.due.context("it was sent")?;
+                        let due = message.due.context("the message was sent")?;
                         worst = worst.max(due.elapsed());
                         outstanding -= usize::from(message.accepted);
                     }
@@ -141,7 +141,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Returns the number of the message, if it arrives for the first time.
+    /// Returns the message's index, or `None` for a duplicate.
     fn handle_incoming(&mut self, incoming: Incoming) -> Result<Option<usize>> {
         self.receiver.ack(incoming.cursor());
         let Incoming::Delivery(delivery) = incoming else {
@@ -150,12 +150,12 @@ impl Pair {
         let body = &delivery.envelope.body;
         let n = body
             .last_chunk::<4>()
-            .context("a body that no sender here made")?;
+            .context("received a body that this process did not generate")?;
         let n = u32::from_be_bytes(*n) as usize;
         let message = self
             .messages
             .get_mut(n)
-            .context("a message that was never sent")?;
+            .context("received a message that was never sent")?;
         if std::mem::replace(&mut message.seen, true) {
             self.recorder.record_duplicate();
             return Ok(None);
@@ -167,5 +167,5 @@ impl Pair {
 }
 
 async fn next_due(due_rx: &mut mpsc::UnboundedReceiver<Instant>) -> Result<Instant> {
-    due_rx.recv().await.context("the pacer ended")
+    due_rx.recv().await.context("the pacer stopped")
 }

@@ -1,4 +1,4 @@
-//! One sender: its session, its conversations, and when it sends the next message.
+//! A sender: its session, conversations and pacing.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,15 +18,16 @@ use super::recorder::Recorder;
 use super::session::Session;
 use crate::users;
 
-/// The pause before a temporarily rejected message is sent again.
+/// Delay before resending a message after a retryable rejection.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Maximum number of messages in flight in open loop. Further due messages wait here, and the wait counts in their latency.
+/// Maximum number of messages in flight in open loop. Additional due messages wait here, and the
+/// wait counts toward their latency.
 const OPEN_LOOP_WINDOW: usize = 1000;
 
-/// Stands for the group among the recipients.
+/// Recipient number that represents the group.
 const GROUP: u32 = 0;
 
-/// The status at which a message is done.
+/// The status at which a message counts as complete.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum CompleteOn {
     /// *Accepted*.
@@ -35,20 +36,20 @@ pub(super) enum CompleteOn {
     Delivered,
 }
 
-/// A session that sends, and the conversations that it has open.
+/// A sending session and its open conversations.
 pub(super) struct Sender {
     session: Session,
     recorder: Rc<Recorder>,
     recipients: Recipients,
-    /// All messages go to this group instead.
+    /// If set, all messages go to this group instead.
     group: Option<String>,
     body_bytes: usize,
     complete_on: CompleteOn,
-    /// Messages that are left to send. `None`: the sender never stops.
+    /// Messages left to send, or `None` to send indefinitely.
     remaining: Option<u64>,
     conversations: BTreeMap<u32, Conversation>,
     stalled: Vec<u32>,
-    /// When the stalled conversations send again.
+    /// Time at which stalled conversations resume.
     resume_at: Instant,
     in_flight: usize,
 }
@@ -77,16 +78,16 @@ impl Sender {
         }
     }
 
-    /// The same with a group instead of the recipients.
+    /// Sends to `group` instead of the recipients.
     pub(super) fn with_group(self, group: String) -> Self {
         let group = Some(group);
         Self { group, ..self }
     }
 
-    /// Sends until no message is left to send and all messages are done.
+    /// Sends until all messages are sent and complete.
     ///
     /// # Errors
-    /// When the session breaks, or the server gives a wrong answer.
+    /// Fails if the session breaks or the server sends an invalid response.
     pub(super) async fn run(mut self, pace: SenderPace) -> Result<()> {
         let (window, mut due) = match pace {
             SenderPace::Window(window) => (window, None),
@@ -150,7 +151,10 @@ impl Sender {
 
     fn resend(&mut self) -> Result<()> {
         for to in std::mem::take(&mut self.stalled) {
-            let conversation = self.conversations.get_mut(&to).context("it was stalled")?;
+            let conversation = self
+                .conversations
+                .get_mut(&to)
+                .context("stalled conversation is missing")?;
             let messages: Vec<_> = conversation.resend().collect();
             for message in messages {
                 self.transmit(to, message);
@@ -164,17 +168,17 @@ impl Sender {
             In::Send(response) => self.on_response(&response),
             In::Receipts(receipts) => self.on_receipts(&receipts),
             In::Ack(_) | In::Watching(_) => Ok(()),
-            // The notice that the group was created.
+            // The group creation notice.
             In::Entries(_) if self.group.is_some() => Ok(()),
-            other => bail!("a sender was sent {other:?}"),
+            other => bail!("sender got an unexpected frame: {other:?}"),
         }
     }
 
     fn on_response(&mut self, response: &SendResponse) -> Result<()> {
         let to = self.recipient_number(&response.to);
-        let to = to.context("an answer about an unknown user")?;
+        let to = to.context("response for an unknown user")?;
         let conversation = self.conversations.get_mut(&to);
-        let conversation = conversation.context("an answer about a user without messages")?;
+        let conversation = conversation.context("response for a user with no pending messages")?;
         match conversation.handle_response(response)? {
             SendOutcome::Accepted(due) => {
                 self.recorder.record_accepted(due);
@@ -202,10 +206,10 @@ impl Sender {
     fn on_receipts(&mut self, receipts: &Receipts) -> Result<()> {
         for receipt in &receipts.receipts {
             if receipt.status() != Status::Delivered {
-                bail!("an unexpected receipt: {receipt:?}");
+                bail!("unexpected receipt: {receipt:?}");
             }
             let from = self.recipient_number(&receipt.peer);
-            let from = from.context("a receipt of an unknown user")?;
+            let from = from.context("receipt from an unknown user")?;
             let conversation = self
                 .conversations
                 .entry(from)
@@ -227,7 +231,7 @@ impl Sender {
         Ok(())
     }
 
-    /// The recipient with this address.
+    /// Returns the number of the recipient with this address.
     fn recipient_number(&self, address: &str) -> Option<u32> {
         match &self.group {
             Some(group) => (group == address).then_some(GROUP),
@@ -236,7 +240,10 @@ impl Sender {
     }
 
     fn complete_delivered(&mut self, to: u32) -> Result<()> {
-        let conversation = self.conversations.get_mut(&to).context("it was there")?;
+        let conversation = self
+            .conversations
+            .get_mut(&to)
+            .context("conversation is missing")?;
         let mut completed = 0;
         while let Some(due) = conversation.pop_delivered() {
             self.recorder.record_receipt(due);
@@ -254,7 +261,7 @@ impl Sender {
 
 async fn next_due(due: &mut Option<mpsc::UnboundedReceiver<Instant>>) -> Result<Instant> {
     match due {
-        Some(due) => due.recv().await.context("the pacer ended"),
+        Some(due) => due.recv().await.context("the pacer stopped"),
         None => std::future::pending().await,
     }
 }

@@ -1,4 +1,4 @@
-//! Senders to offline recipients: what it costs to accept messages.
+//! Senders to offline recipients, for measuring the cost of accepting messages.
 
 use std::rc::Rc;
 
@@ -13,7 +13,7 @@ use super::recorder::Recorder;
 use super::sender::{CompleteOn, Sender};
 use super::session::{Session, endpoint};
 
-/// `user_of` gives the user of each sender's session.
+/// `session_user` maps each sender to the user that its session logs in as.
 pub(super) async fn open(
     servers: &[Endpoint],
     sends: Sends,

@@ -1,4 +1,4 @@
-//! One session on the wire, without retries: a broken session ends the run.
+//! A raw protocol session without retries. A broken session ends the run.
 
 use std::fs;
 use std::path::Path;
@@ -16,23 +16,24 @@ use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 use crate::users;
 
-/// A frame may hold a whole window of bodies.
+/// A frame may hold a full window of bodies.
 const FRAME_BYTES_MAX: usize = 64 << 20;
-/// Time-out for connecting and greeting. It is long, because many sessions may open at once.
+/// Timeout for connecting and the handshake. It is long because many sessions may open
+/// concurrently.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The servers with these URLs, for connections with TLS if there is a certificate.
+/// Builds endpoints for the given URLs, using TLS if there is a certificate.
 ///
 /// # Errors
-/// When a URL or the certificate cannot be used.
+/// Fails if a URL is invalid or the certificate is unusable.
 pub(super) fn endpoints(servers: &[String], certificate: Option<&Path>) -> Result<Vec<Endpoint>> {
     let pem = certificate
-        .map(|file| fs::read(file).with_context(|| format!("cannot read {}", file.display())));
+        .map(|file| fs::read(file).with_context(|| format!("failed to read {}", file.display())));
     let pem = pem.transpose()?;
     let endpoint = |server: &String| -> Result<Endpoint> {
         let endpoint = Endpoint::from_shared(server.clone())?
             .tcp_nodelay(true)
-            // As the client library does.
+            // Match the client library.
             .http2_header_table_size(0);
         Ok(match &pem {
             Some(pem) => {
@@ -45,27 +46,28 @@ pub(super) fn endpoints(servers: &[String], certificate: Option<&Path>) -> Resul
     servers.iter().map(endpoint).collect()
 }
 
-/// The server of the `n`th session.
+/// Returns the server for the `n`th session.
 pub(super) fn endpoint(servers: &[Endpoint], n: u32) -> &Endpoint {
     &servers[n as usize % servers.len()]
 }
 
-/// A session that has been greeted.
+/// A session that has completed the handshake.
 pub(crate) struct Session {
     /// Unbounded here: each sender and receiver limits what it has in flight.
     outbound: mpsc::UnboundedSender<ClientFrame>,
     inbound: Streaming<ServerFrame>,
-    /// The cursor that the device had acknowledged before.
+    /// The device's previously acknowledged cursor.
     pub(super) acked_seq: u64,
     clock: ServerClock,
 }
 
-/// The server has no room or no leader for this session. The user must connect to another server.
+/// The server has no capacity or no leader for this session, so the user must connect to another
+/// server.
 #[derive(Debug, thiserror::Error)]
-#[error("the server said goodbye: {0:?}")]
+#[error("the server sent a goodbye: {0:?}")]
 pub(super) struct Redirect(pub(super) Goodbye);
 
-/// The server's clock, as given in the greeting.
+/// The server's clock, as reported in the handshake.
 #[derive(Clone, Copy)]
 struct ServerClock {
     welcomed_at: Instant,
@@ -73,16 +75,16 @@ struct ServerClock {
 }
 
 impl Session {
-    /// Connects as this user's device, and attaches if `attach` is set.
+    /// Connects as the user's device, and attaches if `attach` is set.
     ///
     /// # Errors
-    /// When the server does not welcome the session.
+    /// Fails if the server does not accept the session.
     pub(crate) async fn open(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
         let opening = tokio::time::timeout(OPEN_TIMEOUT, Self::handshake(server, user, attach));
-        let opened = opening.await.context("the server took too long");
+        let opened = opening.await.context("timed out waiting for the server");
         opened
             .flatten()
-            .with_context(|| format!("a session at {}", server.uri()))
+            .with_context(|| format!("failed to open a session on {}", server.uri()))
     }
 
     async fn handshake(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
@@ -112,30 +114,31 @@ impl Session {
                 },
             }),
             Some(In::Goodbye(goodbye)) => Err(goodbye_error(goodbye)),
-            other => bail!("no welcome but {other:?}"),
+            other => bail!("expected a welcome, got {other:?}"),
         }
     }
 
-    /// The server's current time in milliseconds.
+    /// Returns the server's current time in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         let elapsed_ms = self.clock.welcomed_at.elapsed().as_millis();
         self.clock.time_ms + u64::try_from(elapsed_ms).unwrap_or(u64::MAX)
     }
 
-    /// Queues a frame. If the session has ended, the frame is dropped, and [`Session::next`] fails with the server's reason.
+    /// Queues a frame. If the session has ended, the frame is dropped, and [`Session::next`] fails
+    /// with the server's reason.
     pub(crate) fn send(&self, out: Out) {
         let _ = self.outbound.send(frame(out));
     }
 
-    /// The next frame. Cancel-safe.
+    /// Receives the next frame. Cancel-safe.
     ///
     /// # Errors
-    /// When the session has ended.
+    /// Fails if the session has ended.
     pub(crate) async fn next(&mut self) -> Result<In> {
         match self.inbound.message().await?.and_then(|frame| frame.frame) {
             Some(In::Goodbye(goodbye)) => Err(goodbye_error(goodbye)),
             Some(frame) => Ok(frame),
-            None => bail!("the server ended the session"),
+            None => bail!("the server closed the session"),
         }
     }
 }
@@ -144,7 +147,7 @@ fn goodbye_error(goodbye: Goodbye) -> anyhow::Error {
     if goodbye.error.as_ref().is_some_and(|error| error.retryable) {
         Redirect(goodbye).into()
     } else {
-        anyhow::anyhow!("the server said goodbye: {:?}", goodbye.error)
+        anyhow::anyhow!("the server sent a goodbye: {:?}", goodbye.error)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Users that all connect at once and receive their waiting messages.
+//! Users that all connect simultaneously and receive their queued messages.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use super::recorder::Recorder;
 use super::session::{Redirect, Session, endpoint};
 use crate::users::Users;
 
-/// Connections that are opened at the same time. A listener's backlog is 1,024.
+/// Maximum number of concurrent connection attempts. A listener's backlog is 1,024.
 const CONNECTING_MAX: usize = 900;
 
-/// What the users share.
+/// State shared by all users.
 struct Storm {
     servers: Vec<Endpoint>,
     messages: u64,
@@ -40,8 +40,8 @@ pub(super) fn open(
     })
 }
 
-/// Starts a task for each user. `take` connects the user, within the limit of the semaphore, and returns the session
-/// when the user has its messages. The session stays open until all users have theirs.
+/// Spawns a task per user. `receive` connects the user, limited by the semaphore, and returns the
+/// session once the user has received all messages. Sessions stay open until every user is done.
 pub(super) fn spawn_per_user<S, F>(
     users: Users,
     receive: impl Fn(u32, Rc<Semaphore>) -> F + 'static,
@@ -66,7 +66,7 @@ where
 }
 
 impl Storm {
-    /// Receives all messages of a user. Connects to another server as often as a server asks for it.
+    /// Receives all of a user's messages, switching servers whenever it is redirected.
     async fn receive_all(&self, user: u32, connecting: &Semaphore) -> Result<Session> {
         let mut server_index = user;
         loop {

@@ -1,4 +1,5 @@
-//! Row G: all nodes are killed (SIGKILL) while they hold much data, and start again.
+//! The cold-restart scenario (G): all nodes are killed (SIGKILL) with a large data set and then
+//! restarted.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ pub(super) const SENDERS: Users = Users::new(FIRST_SENDER, 10);
 /// Enough recipients to keep every queue far below its limit.
 pub(super) const RECIPIENTS: Users = Users::new(0, 1_000);
 const BODY_BYTES: usize = 64 << 10;
-/// Messages with bodies of this size in flight for each sender.
+/// Messages in flight per sender at this body size.
 const WINDOW: usize = 8;
 pub(super) const GIB: u64 = 1 << 30;
 const FILL_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -38,7 +39,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         let elapsed = start.elapsed().as_secs_f64();
         progress::log(
             "G",
-            &format!("ready after {elapsed:.1} s over {size} GiB of bodies a node"),
+            &format!("ready after {elapsed:.1} s with {size} GiB of bodies per node"),
         );
         run.add(
             format!("ready over {size} GiB of bodies a node"),
@@ -55,7 +56,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// Lets bodies of so many bytes wait for users who are offline.
+/// Queues `bytes` of message bodies for offline users.
 pub(super) async fn fill(roost: &Roost, bytes: u64) -> Result<()> {
     let load = Load::Sends(Sends {
         senders: SENDERS,

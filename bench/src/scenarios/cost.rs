@@ -1,4 +1,4 @@
-//! What a message costs Roost: a window under load, with the counters that only Roost has.
+//! Roost's cost per message: a measurement window under load, plus Roost-specific counters.
 
 use anyhow::Result;
 
@@ -10,7 +10,7 @@ use crate::roost::Roost;
 use crate::window::Window;
 
 /// # Errors
-/// When a generator or a node fails, or no message was done.
+/// Fails if a generator or node fails, or no message completed.
 pub(super) async fn measure(
     scenario: &str,
     roost: &Roost,

@@ -1,4 +1,5 @@
-//! Row E: one of three nodes is killed (SIGKILL) under load, with a third of the sessions and of the leaders.
+//! The failover scenario (E): one of three nodes, with a third of the sessions and leaders, is
+//! killed (SIGKILL) under load.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::users::{FIRST_SENDER, Users};
 const PAIRS: u32 = 50;
 const BODY_BYTES: usize = 256;
 const MESSAGES_PER_SECOND: f64 = 1000.0;
-/// The time before the node dies, and after.
+/// Duration of the load before and after the node is killed.
 const BEFORE_KILL: Duration = Duration::from_secs(4);
 const AFTER_KILL: Duration = Duration::from_secs(8);
 const VICTIM: u16 = 2;
@@ -44,7 +45,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     };
     fleet.run_for(BEFORE_KILL, log_progress).await?;
     roost.cluster.node_mut(VICTIM).kill().await?;
-    progress::log("E", &format!("node-{VICTIM} is dead"));
+    progress::log("E", &format!("killed node-{VICTIM}"));
     fleet.wait_finished(FINISH_TIMEOUT, log_progress).await?;
     let total = fleet.stop().await?;
     roost.stop().await?;

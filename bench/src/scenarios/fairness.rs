@@ -1,8 +1,8 @@
-//! Row I: messages between users who are online, first alone, and then beside another user who sends from many connections as fast
-//! as the nodes read.
+//! The fairness scenario (I): messages between online users, first on a quiet cluster, and then
+//! while another user floods it from many connections as fast as the nodes can read.
 //!
-//! The nodes have the default limits for each user. Both measurements of a run use the same cluster, so that their ratio depends
-//! little on the machine.
+//! The nodes use the default per-user limits. Both measurements of a run use the same cluster, so
+//! their ratio is largely machine-independent.
 
 use anyhow::Result;
 
@@ -17,17 +17,17 @@ use crate::users::{FIRST_SENDER, Users};
 use crate::window::Window;
 
 const PAIRS: u32 = 50;
-/// Far from saturation, where a user notices each delay.
+/// Well below saturation, where users notice any added latency.
 const MESSAGES_PER_SECOND: f64 = 200.0;
 const BODY_BYTES: usize = 256;
-/// The users of both measurements.
+/// Users for both measurements.
 pub(super) const SENDERS: Users = Users::new(FIRST_SENDER, 2 * PAIRS);
 pub(super) const RECEIVERS: Users = Users::new(0, 2 * PAIRS);
 
-/// One for each connection; all are connections of the first.
+/// One per connection. All connections log in as the first user.
 const FLOODERS: Users = Users::new(SENDERS.first + SENDERS.count, 30);
 const FLOOD_RECIPIENTS: Users = Users::new(RECEIVERS.count, 1_000);
-/// Messages in flight for each connection of the flood: almost as many as a server accepts.
+/// Messages in flight per flood connection, just under the server's limit.
 const FLOOD_WINDOW: usize = 1_000;
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
@@ -37,7 +37,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         roost.add_users(users).await?;
     }
     let quiet = measure(&roost, 0, plan).await?;
-    progress::log("I", "the flood begins");
+    progress::log("I", "starting the flood");
     let mut flood = Fleet::start(&roost.target(), flood(), 1).await?;
     flood.broadcast(Order::Go).await?;
     let flooded = measure(&roost, 1, plan).await?;
@@ -58,7 +58,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// Measures with the `n`th half of the users, so that each receiver's queue begins empty.
+/// Measures with the `n`th half of the users, so that every receiver's queue starts empty.
 pub(super) async fn measure(roost: &Roost, n: u32, plan: &Plan) -> Result<Outcome> {
     let pairs = Load::Pairs(Pairs {
         senders: Users::new(SENDERS.first + n * PAIRS, PAIRS),

@@ -1,5 +1,6 @@
-//! Row L: files. What an upload and a download cost beside nginx, which keeps one copy and does not sync it; the memory of slow
-//! uploads; and what other people's messages notice of fast ones.
+//! The files scenario (L): the cost of uploads and downloads compared with nginx, which stores one
+//! copy and does not sync it; the memory used by slow uploads; and the effect of fast uploads on
+//! other users' messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,27 +21,27 @@ use crate::wire::http::Http;
 use crate::{procfs, progress};
 
 const FILE_BYTES: usize = 4 << 20;
-/// Transfers at the same time, each of its own user.
+/// One user per concurrent transfer.
 const TRANSFER_USERS: Users = Users::new(40_000, 8);
-/// Uploads that would take minutes.
+/// Number of slow uploads, each of which would take minutes.
 const SLOW_UPLOADS: usize = 500;
-/// Bytes that a slow upload sends at once, and the pause before the next ones: 16 KiB a second.
+/// Chunk size and interval of a slow upload, which gives 16 KiB/s.
 const SLOW_CHUNK_BYTES: usize = 4 << 10;
 const SLOW_CHUNK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Servers that keep files.
+/// The file servers under test.
 pub(crate) struct FileServers {
-    /// `host:port` each.
+    /// Server addresses as `host:port`.
     pub(crate) servers: Vec<String>,
     pub(crate) pids: Vec<u32>,
-    /// Whether clients log in. Those of nginx do not, and write any path.
+    /// Whether clients log in. nginx clients do not, and can write to any path.
     pub(crate) requires_login: bool,
 }
 
-/// For the first figures, uploads may be as fast as the machine allows.
+/// Lifts the upload rate limit for the throughput measurements.
 const UNLIMITED: &str = "[media]\nupload_bytes_per_second = 68719476736\n";
 
-/// Starts a cluster with these settings.
+/// Starts a cluster with the given settings.
 async fn start(plan: &Plan, toml: &str) -> Result<(Roost, Arc<FileServers>)> {
     let roost = Roost::start_with(plan, plan.shards, toml).await?;
     roost.add_users(TRANSFER_USERS).await?;
@@ -69,7 +70,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     sleep(plan.measure_duration()).await;
     if let Some(result) = slow.try_join_next() {
         result??;
-        bail!("a slow upload has ended");
+        bail!("a slow upload finished unexpectedly");
     }
     let growth = procfs::usage(&web.pids)?
         .memory_bytes
@@ -79,14 +80,14 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     run.add("memory of all nodes for a slow upload", "KiB", kib);
     roost.stop().await?;
 
-    // A new cluster, because the disk still has to write what the slow uploads have left.
+    // Use a new cluster, because data from the slow uploads is still being written back to disk.
     let (roost, web) = start(plan, "").await?;
     for users in [fairness::SENDERS, fairness::RECEIVERS] {
         roost.add_users(users).await?;
     }
 
     let quiet = fairness::measure(&roost, 0, plan).await?;
-    progress::log("L", "the uploads begin");
+    progress::log("L", "starting the uploads");
     let (transfers, start) = (Transfers::start(&web, Kind::Upload), Instant::now());
     let loaded = fairness::measure(&roost, 1, plan).await?;
     let rate = transfers.bytes() as f64 / 1e6 / start.elapsed().as_secs_f64();
@@ -99,7 +100,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// What uploads and downloads cost.
+/// Measures the cost of uploads and downloads.
 pub(crate) async fn measure(web: &Arc<FileServers>, plan: &Plan) -> Result<Run> {
     let mut run = Run::default();
     for (kind, name) in [(Kind::Upload, "upload"), (Kind::Download, "download")] {
@@ -134,7 +135,7 @@ enum Kind {
     Download,
 }
 
-/// Transfers that go on until they are stopped.
+/// Transfers that repeat until they are stopped.
 struct Transfers {
     tasks: JoinSet<Result<()>>,
     bytes: Arc<AtomicU64>,
@@ -154,7 +155,7 @@ impl Transfers {
     }
 
     async fn stop(mut self) -> Result<()> {
-        // A task ends only when it fails.
+        // A task exits only on failure.
         if let Some(result) = self.tasks.try_join_next() {
             result??;
         }
@@ -177,7 +178,7 @@ impl FileServers {
             match kind {
                 Kind::Upload => {
                     number += 1;
-                    // Only one of a user's files is kept.
+                    // Keep only one file per user.
                     let next = self.upload(&mut http, user, number, &content).await?;
                     let previous = std::mem::replace(&mut path, next);
                     http.request(&self.request_head("DELETE", &previous, user), &[])
@@ -194,7 +195,7 @@ impl FileServers {
         }
     }
 
-    /// Returns the new file's path.
+    /// Uploads a file and returns its path.
     async fn upload(
         &self,
         http: &mut Http,

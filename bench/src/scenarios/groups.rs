@@ -1,5 +1,6 @@
-//! Row K: messages to groups whose members are all online: what a delivery costs beside one from person to person, how long the last
-//! member waits, and what others notice of a large busy group.
+//! The groups scenario (K): messages to groups whose members are all online. Measures the cost per
+//! delivery relative to one-to-one messages, the latency to the last member, and the effect of a
+//! large busy group on other users.
 
 use anyhow::{Context as _, Result};
 
@@ -13,17 +14,19 @@ use crate::roost::Roost;
 use crate::users::Users;
 use crate::window::Window;
 
-/// The members of all groups of one measurement. Each has its own, so that their queues begin empty.
+/// Total group members per measurement. Each measurement uses new users, so that their queues start
+/// empty.
 const MEMBERS: u32 = 1_000;
 const SIZES: [u32; 3] = [10, 100, 1_000];
 const BODY_BYTES: usize = 256;
-/// Messages that each group has in flight at saturation: about 5,000 deliveries, whatever the size.
+/// Messages in flight per group at saturation: about 5,000 deliveries in total, regardless of group
+/// size.
 const WINDOW: usize = 5;
-/// Deliveries a second of all groups together, far from saturation.
+/// Deliveries per second across all groups, well below saturation.
 const DELIVERIES_PER_SECOND: f64 = 1_000.0;
-/// Messages a second in the busy group, each to 999 people.
+/// Messages per second in the busy group, each to 999 recipients.
 const BUSY_PER_SECOND: f64 = 2.0;
-/// The first users of the groups.
+/// Base user number for group members.
 const FIRST_USER: u32 = 10_000;
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
@@ -73,13 +76,13 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// The latency of other people's messages, first alone, and then beside a busy group of these members.
+/// Measures other users' latency, first on a quiet cluster and then with a busy group of `members`.
 async fn measure_with_busy_group(roost: &Roost, members: Users, plan: &Plan) -> Result<Run> {
     roost.add_users(fairness::SENDERS).await?;
     roost.add_users(fairness::RECEIVERS).await?;
     roost.add_users(members).await?;
     let quiet = fairness::measure(roost, 0, plan).await?;
-    progress::log("K", "a large group becomes busy");
+    progress::log("K", "starting load on a large group");
     let busy = Load::Groups(group_load(
         members,
         members.count,
@@ -106,7 +109,7 @@ fn group_load(members: Users, size: u32, pace: Pace) -> Groups {
     }
 }
 
-/// Returns the deliveries per CPU-second of the nodes, each message being `others` deliveries.
+/// Returns deliveries per server CPU-second, counting each message as `others` deliveries.
 async fn measure(
     roost: &Roost,
     groups: Groups,
@@ -118,6 +121,6 @@ async fn measure(
     let window = Window::open("K", &target, Load::Groups(groups), plan).await?;
     let result = window.measure().await?;
     let messages = result.run.get("per server CPU-second");
-    let messages = messages.context("a window has this figure")?;
+    let messages = messages.context("every window reports this metric")?;
     Ok((messages * f64::from(others), result.outcome))
 }

@@ -1,4 +1,5 @@
-//! Row H: what a cluster without connected users costs: processor time, and traffic between its nodes.
+//! The idle-cluster scenario (H): CPU time and inter-node traffic of a cluster without connected
+//! users.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,7 @@ use crate::procfs::{loopback_bytes, mib, usage};
 use crate::progress;
 use crate::roost::Roost;
 
-/// By then the cluster is founded, and elections and transfers to preferred leaders are over.
+/// Time for bootstrap, elections and transfers to preferred leaders to finish.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 const SHARDS: [u32; 2] = [32, 256];
 
@@ -47,7 +48,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// What each node uses.
+/// Average resource usage per node.
 struct NodeUsage {
     cores: f64,
     wire_bytes_per_s: f64,

@@ -1,4 +1,4 @@
-//! Row C: what an attached session costs that does nothing.
+//! The idle-sessions scenario (C): the cost of an attached, idle session.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use crate::roost::Roost;
 use crate::target::Target;
 use crate::users::Users;
 
-/// Lets the servers finish work that is left from before.
+/// Time for the servers to finish leftover work.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
@@ -25,15 +25,15 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// The users that are connected.
+/// Returns the users that connect.
 pub(crate) fn users(plan: &Plan) -> Users {
     Users::new(0, if plan.quick { 2_000 } else { 10_000 })
 }
 
-/// What the system uses for sessions that do nothing.
+/// Measures the system's resource usage for idle sessions.
 ///
 /// # Errors
-/// When a server or a generator fails.
+/// Fails if a server or generator fails.
 pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let (users, pids) = (users(plan), &target.pids);
     let sessions = users.count;
@@ -43,10 +43,7 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let mut fleet = Fleet::start(target, Load::Idle(users), plan.processes).await?;
     let opened = start.elapsed();
     let open = usage(pids)?;
-    progress::log(
-        "C",
-        &format!("{sessions} sessions are open after {opened:.1?}"),
-    );
+    progress::log("C", &format!("opened {sessions} sessions in {opened:.1?}"));
     fleet.broadcast(Order::Go).await?;
     fleet.run_for(SETTLE_TIME, |_, _| ()).await?;
     let settled = usage(pids)?;

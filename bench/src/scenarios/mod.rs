@@ -1,4 +1,5 @@
-//! The rows, one file each. A row starts an empty cluster, loads it, and returns what it measured.
+//! The scenarios, one per file. Each starts an empty cluster, applies load, and returns its
+//! measurements.
 
 mod cold_restart;
 mod cost;
@@ -19,10 +20,10 @@ use anyhow::Result;
 use crate::measurements::Run;
 use crate::plan::{Plan, Scenario};
 
-/// Measures a row once.
+/// Runs a scenario once.
 ///
 /// # Errors
-/// When the cluster or a generator fails. Then the row has no figures.
+/// Fails if the cluster or a generator fails, in which case the scenario has no results.
 pub(crate) async fn run(scenario: Scenario, plan: &Plan) -> Result<Run> {
     match scenario {
         Scenario::A => offline_accept::run(plan).await,

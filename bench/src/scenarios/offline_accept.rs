@@ -1,4 +1,4 @@
-//! Row A: messages to offline users, at saturation.
+//! The offline-accept scenario (A): messages to offline users, at saturation.
 
 use anyhow::Result;
 
@@ -24,7 +24,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// The load of this row on any system.
+/// Returns this scenario's load, for any system.
 pub(crate) fn load(recipients: Users, plan: &Plan) -> Load {
     Load::Sends(Sends {
         senders: SENDERS,

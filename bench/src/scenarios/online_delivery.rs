@@ -1,7 +1,9 @@
-//! Row B: messages between users that are both online, at different nodes: at saturation, and at 1,000 a second.
+//! The online-delivery scenario (B): messages between online users on different nodes, at
+//! saturation and at 1,000 per second.
 //!
-//! A message counts when its sender has received *delivered*. By then the message is accepted, delivered, acknowledged
-//! and deleted, and its receipt is on a majority of the disks of the sender's shard.
+//! A message counts once its sender has received *delivered*. By then the message has been
+//! accepted, delivered, acknowledged and deleted, and its receipt is on disk on a majority of the
+//! sender's shard.
 
 use anyhow::Result;
 
@@ -15,7 +17,7 @@ use crate::users::{FIRST_SENDER, Users};
 const PAIRS: u32 = 50;
 const BODY_BYTES: usize = 256;
 const MESSAGES_PER_SECOND: f64 = 1000.0;
-/// The users of both loads.
+/// Users for both loads.
 pub(crate) const SENDERS: Users = Users::new(FIRST_SENDER, 2 * PAIRS);
 pub(crate) const RECEIVERS: Users = Users::new(0, 2 * PAIRS);
 
@@ -33,8 +35,8 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// The loads of this row on any system, each with the prefix of its metrics' names. Each has its own users, so that a
-/// receiver's queue begins empty.
+/// Returns this scenario's loads for any system, each with its metric name prefix. Each load has
+/// its own users, so that receivers' queues start empty.
 pub(crate) fn loads(plan: &Plan) -> [(&'static str, Load); 2] {
     let pairs = |n: u32, pace| {
         Load::Pairs(Pairs {

@@ -1,4 +1,4 @@
-//! Row D: many users with waiting messages connect at once.
+//! The reconnect-storm scenario (D): many users with queued messages connect simultaneously.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,13 +18,13 @@ use crate::target::Target;
 use crate::users::{FIRST_SENDER, Users};
 
 const SENDERS: Users = Users::new(FIRST_SENDER, 10);
-/// Messages that wait for each user.
+/// Messages queued for each user.
 const MESSAGES_PER_USER: u64 = 10;
 const BODY_BYTES: usize = 256;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Between two samples of the memory.
+/// Interval between memory samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Lets the servers finish work that is left from filling the queues.
+/// Time for the servers to finish leftover work from filling the queues.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
@@ -36,10 +36,10 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// What the system uses to give all users the messages that wait for them.
+/// Measures the resources that the system needs to deliver all queued messages.
 ///
 /// # Errors
-/// When a server or a generator fails, or a load takes too long.
+/// Fails if a server or generator fails, or a load times out.
 pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let (users, pids) = (idle_sessions::users(plan), &target.pids);
     let fill = Load::Sends(Sends {
@@ -99,7 +99,7 @@ fn log_progress(time: Duration, done: u64, status: &str) {
     );
 }
 
-/// The most memory that some processes used together, as far as the samples show.
+/// Peak combined memory of a set of processes, determined by sampling.
 struct PeakMemory {
     bytes: Arc<AtomicU64>,
     task: tokio::task::JoinHandle<()>,

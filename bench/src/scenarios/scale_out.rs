@@ -1,4 +1,5 @@
-//! Row J: a cluster of three nodes grows to six while much data waits. New nodes get half of all replicas.
+//! The scale-out scenario (J): a cluster with a large backlog grows from three to six nodes. The
+//! new nodes receive half of all replicas.
 
 use std::time::{Duration, Instant};
 
@@ -19,11 +20,11 @@ use crate::window::Window;
 
 const FINAL_NODES: u16 = 2 * NODES;
 const PAIRS: u32 = 50;
-/// Far from saturation, where a user notices each delay.
+/// Well below saturation, where users notice any added latency.
 const MESSAGES_PER_SECOND: f64 = 200.0;
 const BODY_BYTES: usize = 256;
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(1_800);
-/// The metric that counts the bytes of replicas that a node received.
+/// Metric that counts the replica snapshot bytes that a node has received.
 const RECEIVED_BYTES_METRIC: &str = "roost_raft_received_snapshot_bytes_total";
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
@@ -40,7 +41,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     cold_restart::fill(&roost, gib * GIB).await?;
     let before_ms = measure_p99_ms(&roost, 0, plan).await?;
 
-    progress::log("J", "three nodes join");
+    progress::log("J", "adding three nodes");
     let start = Instant::now();
     for k in NODES + 1..=FINAL_NODES {
         roost.cluster.node_mut(k).start()?;
@@ -59,7 +60,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         elapsed,
     );
     run.add("moved", "GiB", received / GIB as f64);
-    // Each body has three copies, and half of them move.
+    // Each body has three copies, and half of all copies move.
     run.add("bodies that must move", "GiB", gib as f64 * 3.0 / 2.0);
     run.add("delivered p99 before", "ms", before_ms);
     run.add("delivered p99 meanwhile", "ms", during_ms);
@@ -67,7 +68,8 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// The users of one measurement. Each has others, so that each receiver's queue begins empty.
+/// Returns the users for one phase. Each phase uses new users, so that receivers' queues start
+/// empty.
 fn pairs(phase: u32) -> (Users, Users) {
     let (senders, receivers) = (cold_restart::SENDERS, cold_restart::RECIPIENTS);
     let first = phase * PAIRS;
@@ -77,7 +79,7 @@ fn pairs(phase: u32) -> (Users, Users) {
     )
 }
 
-/// Measures while clients use the first three nodes.
+/// Measures p99 delivery latency, with clients connected to the first three nodes.
 async fn measure_p99_ms(roost: &Roost, phase: u32, plan: &Plan) -> Result<f64> {
     let (senders, receivers) = pairs(phase);
     let load = Load::Pairs(Pairs {
@@ -93,7 +95,7 @@ async fn measure_p99_ms(roost: &Roost, phase: u32, plan: &Plan) -> Result<f64> {
     Ok(outcome.delivered.quantile_ms(0.99))
 }
 
-/// Waits until all nodes hold equally many replicas, and none is on its way.
+/// Waits until replicas are evenly distributed and no move is in progress.
 async fn wait_balanced(roost: &Roost) -> Result<()> {
     let admin = Admin::new(roost.admin_urls(), &roost.cluster.admin_token()?)?;
     let start = Instant::now();
@@ -101,7 +103,7 @@ async fn wait_balanced(roost: &Roost) -> Result<()> {
         let status = admin
             .status()
             .await
-            .context("the cluster does not answer")?;
+            .context("the cluster is not responding")?;
         let replicas = replica_counts(&status);
         let (most, fewest) = (replicas.iter().max(), replicas.iter().min());
         let is_balanced = most
@@ -113,10 +115,10 @@ async fn wait_balanced(roost: &Roost) -> Result<()> {
         let time = start.elapsed();
         ensure!(
             time < REBALANCE_TIMEOUT,
-            "the replicas do not become even: {replicas:?}"
+            "timed out waiting for replicas to rebalance: {replicas:?}"
         );
         let message = format!(
-            "{:3.0} s: replicas of the nodes {replicas:?}",
+            "{:3.0} s: replicas per node {replicas:?}",
             time.as_secs_f64()
         );
         progress::log("J", &message);
@@ -124,7 +126,7 @@ async fn wait_balanced(roost: &Roost) -> Result<()> {
     }
 }
 
-/// How many replicas each node has.
+/// Returns the number of replicas on each node.
 fn replica_counts(status: &StatusResponse) -> Vec<usize> {
     let count_on = |id: &str| {
         let replicas = status.shards.iter().flat_map(|shard| &shard.replicas);

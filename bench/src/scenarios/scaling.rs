@@ -1,4 +1,5 @@
-//! Row F: what a message costs as data and cluster grow. Each figure is messages per server CPU-second, as in row A.
+//! The scaling scenario (F): cost per message as the data and the cluster grow. Every result is in
+//! messages per server CPU-second, as in offline-accept.
 
 use std::time::Duration;
 
@@ -18,9 +19,9 @@ const BODY_BYTES: usize = 256;
 const USERS: u32 = 20_000;
 const FILL_TIMEOUT: Duration = Duration::from_secs(400);
 
-/// The sizes to measure: small ones with `--quick`, to see that the row works, and the full ones.
+/// Sizes to measure: small ones for a smoke test with `--quick`, or the full set.
 struct Steps {
-    /// Each number of queues, with the depths to which they grow.
+    /// Queue counts, each with the depths to measure.
     queues: &'static [(u32, &'static [u64])],
     users: &'static [u32],
     shards: &'static [u32],
@@ -34,8 +35,8 @@ const QUICK: Steps = Steps {
     bodies: &[16, 4_096],
 };
 const FULL: Steps = Steps {
-    // From the depth where every sender has written to every user, to a depth near the limit of a queue,
-    // `queue.entries_max`. The measurement adds its own messages on top.
+    // Depths range from the point where every sender has written to every user to just under the
+    // queue limit, `queue.entries_max`. The measurement adds its own messages on top.
     queues: &[(1_000, &[50, 1_000]), (16, &[50, 70_000])],
     users: &[1_000, 100_000, 1_000_000],
     shards: &[1, 16, 128],
@@ -62,7 +63,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     }
     let roost = start(plan, plan.shards, USERS).await?;
     for &bytes in steps.bodies {
-        // At most 64 KiB of bodies in flight for each sender, but always two messages.
+        // At most 64 KiB of bodies in flight per sender, but at least two messages.
         let window = plan.window.min((64 << 10) / bytes.max(64)).max(2);
         let label = format!("bodies of {bytes} bytes");
         measure_step(&mut run, label, &roost, sends(USERS, bytes, window), plan).await?;
@@ -71,7 +72,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-/// Fills the queues of the same users deeper and deeper, and measures at each depth.
+/// Fills the same users' queues to increasing depths, and measures at each depth.
 async fn measure_queue_depths(
     plan: &Plan,
     users: u32,
@@ -89,7 +90,7 @@ async fn measure_queue_depths(
             ..load
         });
         let log_progress = |_, done| {
-            let label = format!("{done} queued towards a depth of {depth}");
+            let label = format!("{done} queued, target depth {depth}");
             progress::log("F", &label);
         };
         Fleet::run_to_completion(&roost.target(), fill, FILL_TIMEOUT, log_progress).await?;
@@ -118,7 +119,7 @@ fn sends(users: u32, body_bytes: usize, window: usize) -> Sends {
     }
 }
 
-/// Measures a step, and returns about how many messages it added.
+/// Measures one step, and returns the approximate number of messages that it added.
 async fn measure_step(
     run: &mut Run,
     label: String,

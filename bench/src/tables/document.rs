@@ -1,5 +1,5 @@
-//! Tables between markers of a document: `<!-- table:begin NAME -->` and `<!-- table:end NAME -->`, each on a line of its
-//! own.
+//! Inserts tables into a document between the markers `<!-- table:begin NAME -->` and
+//! `<!-- table:end NAME -->`, each on its own line.
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -17,25 +17,26 @@ impl Block {
     }
 }
 
-/// The marker before a table.
+/// Returns a table's begin marker.
 pub(super) fn begin_marker(name: &str) -> String {
     format!("{BEGIN}{name} -->")
 }
 
-/// Returns the document with the tables between their markers. All other text stays the same.
+/// Returns the document with the tables inserted between their markers. All other text is
+/// unchanged.
 ///
 /// # Errors
-/// When the document has no markers, markers of an unknown table, or a marker without its end.
+/// Fails if the document has no markers, names an unknown table, or has an unterminated marker.
 pub(super) fn fill(text: &str, blocks: &[Block]) -> Result<String> {
     let mut filled = String::new();
     let mut rest = text;
     while let Some((before, from)) = rest.split_once(BEGIN) {
-        let (name, old) = from.split_once(" -->\n").context("a marker has no end")?;
+        let (name, old) = from.split_once(" -->\n").context("unterminated marker")?;
         let block = blocks.iter().find(|block| block.name == name);
-        let block = block.with_context(|| format!("there is no table {name}"))?;
+        let block = block.with_context(|| format!("unknown table {name}"))?;
         let end = format!("<!-- table:end {name} -->");
         let split = old.split_once(&end);
-        let (_, after) = split.with_context(|| format!("the table {name} has no end"))?;
+        let (_, after) = split.with_context(|| format!("table {name} has no end marker"))?;
         filled += &format!("{before}{}\n\n{}\n{end}", begin_marker(name), block.table);
         rest = after;
     }

@@ -1,4 +1,4 @@
-//! The tables and plots of docs/PERFORMANCE.md, from the measurements in `measured.json`.
+//! Generates the tables and charts in docs/PERFORMANCE.md from `measured.json`.
 
 mod document;
 mod performance;
@@ -17,15 +17,15 @@ const MEASURED: &str = include_str!("../../measured.json");
 /// Writes the tables into a document, between their markers.
 ///
 /// # Errors
-/// When a file has the wrong format, or the document cannot be written.
+/// Fails if a file is malformed or the document cannot be written.
 pub(crate) fn write(document: &Path) -> Result<()> {
     let path = document.display();
-    let text = fs::read_to_string(document).with_context(|| format!("cannot read {path}"))?;
+    let text = fs::read_to_string(document).with_context(|| format!("failed to read {path}"))?;
     let filled = document::fill(&text, &blocks()?)?;
-    fs::write(document, filled).with_context(|| format!("cannot write {path}"))
+    fs::write(document, filled).with_context(|| format!("failed to write {path}"))
 }
 
-/// Every table, in the order of the document.
+/// Returns all tables in document order.
 fn blocks() -> Result<[Block; 5]> {
     let measured: Vec<Measurement> =
         serde_json::from_str(MEASURED).context("bench/measured.json")?;
@@ -44,8 +44,7 @@ mod tests {
 
     use super::*;
 
-    /// Goal: the document shows what was measured. Method: compute the tables again, and compare them with those between
-    /// the markers.
+    /// The tables in the document match those regenerated from the measurements.
     #[test]
     fn document_tables_match_the_measurements() -> Result<()> {
         let document = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/PERFORMANCE.md");
@@ -53,7 +52,7 @@ mod tests {
         let blocks = blocks()?;
         ensure!(
             document::fill(&text, &blocks)? == text,
-            "the document has other tables: run `cargo xtask bench --table`"
+            "the document's tables are out of date: run `cargo xtask bench --table`"
         );
         for Block { name, .. } in blocks {
             ensure!(

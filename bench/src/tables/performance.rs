@@ -1,4 +1,5 @@
-//! The tables and plots of docs/PERFORMANCE.md: measurements, compared with the goals and with other systems.
+//! Tables and charts for docs/PERFORMANCE.md, comparing measurements with the goals and with other
+//! systems.
 
 use std::fmt::Write as _;
 
@@ -13,14 +14,14 @@ const RATE: &str = "per server CPU-second";
 
 const GOALS: &str = include_str!("../../goals.toml");
 
-/// A figure that the document shows.
+/// A metric shown in the document.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Figure {
     row: String,
     metric: String,
     what: String,
-    /// The first goal, and the next one.
+    /// The initial goal and the next goal.
     #[serde(default = "no_goals")]
     goals: [String; 2],
 }
@@ -35,7 +36,7 @@ fn no_goals() -> [String; 2] {
     ["-", "-"].map(str::to_owned)
 }
 
-/// What grows in row F: how the names of its metrics begin and end, and the name of the axis.
+/// Dimensions of the scaling scenario: metric name prefix, metric name suffix, and axis label.
 const GROWTH_AXES: [(&str, &str, &str); 5] = [
     (
         "1000 queues of ",
@@ -48,10 +49,10 @@ const GROWTH_AXES: [(&str, &str, &str); 5] = [
     ("bodies of ", " bytes", "bytes of a body"),
 ];
 
-/// The table of Roost's figures and their goals.
+/// Renders the table of Roost's results and goals.
 ///
 /// # Errors
-/// When `goals.toml` has the wrong format.
+/// Fails if `goals.toml` is malformed.
 pub(super) fn goals(measured: &[Measurement]) -> Result<String> {
     let file: GoalsFile = toml::from_str(GOALS).context("bench/goals.toml")?;
     let headings = ["row", "figure", "median", "runs", "first goal", "next goal"];
@@ -66,7 +67,7 @@ pub(super) fn goals(measured: &[Measurement]) -> Result<String> {
     Ok(table.finish())
 }
 
-/// The table of what a message costs as data and cluster grow.
+/// Renders the table of cost per message as the data and the cluster grow.
 pub(super) fn growth(measured: &[Measurement]) -> String {
     let headings = [
         "what grows",
@@ -93,7 +94,7 @@ pub(super) fn growth(measured: &[Measurement]) -> String {
     table.finish()
 }
 
-/// The same as plots.
+/// Renders the growth data as charts.
 pub(super) fn growth_plots(measured: &[Measurement]) -> String {
     let plots = growth_series(measured).into_iter().map(|(steps, axis)| {
         let title = format!("Messages per server CPU-second, by {axis}");
@@ -102,7 +103,7 @@ pub(super) fn growth_plots(measured: &[Measurement]) -> String {
     plots.collect::<Vec<_>>().join("\n")
 }
 
-/// The steps of each kind of growth, in the order in which they were measured.
+/// Returns the steps of each dimension, in measurement order.
 fn growth_series(measured: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static str)> {
     let is_scaling = |result: &&Measurement| result.row == "F" && result.system == ROOST;
     let steps = |prefix: &str, suffix: &str| {
@@ -120,7 +121,7 @@ fn growth_series(measured: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static st
     all.filter(|(steps, _)| !steps.is_empty()).collect()
 }
 
-/// The table of all measured systems, compared with Roost.
+/// Renders the table that compares all measured systems with Roost.
 pub(super) fn systems(measured: &[Measurement]) -> String {
     let headings = [
         "system",
@@ -152,7 +153,8 @@ pub(super) fn systems(measured: &[Measurement]) -> String {
             })
         };
         let syncs = match system {
-            // Not counted here, but proven by a test that traces the nodes: an answer is sent only after two syncs.
+            // Not measured here, but verified by a test that traces the nodes: a response is sent
+            // only after two syncs.
             ROOST => "2 or more".to_owned(),
             _ => cell("A", "sync calls, one message at a time"),
         };
@@ -173,7 +175,7 @@ pub(super) fn systems(measured: &[Measurement]) -> String {
     table.finish()
 }
 
-/// The same as plots, of rows A and B.
+/// Renders the system comparison as charts, for offline-accept and online-delivery.
 pub(super) fn systems_plots(measured: &[Measurement]) -> String {
     let plots = ["A", "B"].into_iter().filter_map(|scenario| {
         let rate = |system| Some((system, find(measured, scenario, system, RATE)?.value));
@@ -187,7 +189,7 @@ pub(super) fn systems_plots(measured: &[Measurement]) -> String {
     plots.collect::<Vec<_>>().join("\n")
 }
 
-/// The median of the ratios of runs that were made in turn.
+/// Returns the median of the pairwise ratios of interleaved runs.
 fn median_ratio(runs: &[f64], reference: &[f64]) -> f64 {
     let ratios: Vec<f64> = runs
         .iter()
@@ -197,7 +199,7 @@ fn median_ratio(runs: &[f64], reference: &[f64]) -> f64 {
     median(&ratios)
 }
 
-/// Roost first, then the other systems in the order of the file.
+/// Returns the system names: Roost first, then the others in file order.
 fn system_names(measured: &[Measurement]) -> Vec<&str> {
     let mut names = vec![ROOST];
     for result in measured {
@@ -208,7 +210,7 @@ fn system_names(measured: &[Measurement]) -> Vec<&str> {
     names
 }
 
-/// A bar chart in Mermaid's notation. It is text, and Markdown viewers show it as a picture.
+/// Renders a bar chart as Mermaid text, which Markdown viewers display as an image.
 fn plot(title: &str, steps: &[(&str, f64)], kind: &str) -> String {
     let names: Vec<String> = steps
         .iter()
@@ -232,7 +234,7 @@ fn plot(title: &str, steps: &[(&str, f64)], kind: &str) -> String {
 
 fn format_value(result: &Measurement) -> String {
     let unit = match result.unit.as_str() {
-        // The heading or the row names this unit.
+        // The heading or the table row already names this unit.
         "msg/CPU-s" | "messages" | "per message" => "",
         unit => unit,
     };
@@ -251,7 +253,7 @@ mod tests {
     use super::*;
     use crate::measurements::{Run, summarize};
 
-    /// A measurement of one run.
+    /// Returns a single-run measurement.
     fn measurement(scenario: &str, system: &str, metric: &str, value: f64) -> Measurement {
         let mut run = Run::default();
         run.add(metric, "", value);

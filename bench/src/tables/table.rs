@@ -1,12 +1,12 @@
-//! Tables in Markdown, and numbers formatted for people.
+//! Markdown tables and human-readable number formatting.
 
 use std::fmt::Display;
 
-/// A table that is written row by row.
+/// A table that is built row by row.
 pub(super) struct Table(String);
 
 impl Table {
-    /// A table with these headings.
+    /// Creates a table with the given headings.
     pub(super) fn new(headings: &[&str]) -> Self {
         let mut table = Self(String::new());
         table.line(headings);
@@ -14,7 +14,7 @@ impl Table {
         table
     }
 
-    /// Adds a row: its name, and a cell for each further column.
+    /// Adds a row with its name and one cell per remaining column.
     pub(super) fn row(&mut self, name: &str, cells: impl IntoIterator<Item = String>) {
         let row: Vec<String> = std::iter::once(name.to_owned()).chain(cells).collect();
         self.line(&row);
@@ -32,7 +32,7 @@ impl Table {
     }
 }
 
-/// Three significant digits or more, with commas between thousands.
+/// Formats a number with three or more significant digits and thousands separators.
 pub(super) fn format_number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),

@@ -1,4 +1,4 @@
-//! AMQP 0-9-1 (with RabbitMQ's confirms), as far as publishing to queues needs it.
+//! Minimal AMQP 0-9-1 client for publishing to queues, with RabbitMQ's publisher confirms.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -7,24 +7,24 @@ use super::connection::{Connection, InFlight, ServerEvent};
 
 const HEADER: &[u8] = b"AMQP\0\0\x09\x01";
 const FRAME_END: u8 = 0xce;
-/// Bytes of type, channel, size and end.
+/// Size of a frame's type, channel, size and end fields.
 const FRAME_OVERHEAD_BYTES: usize = 8;
 const METHOD: u8 = 1;
 const CONTENT_HEADER: u8 = 2;
 const CONTENT_BODY: u8 = 3;
-/// The channel that this client opens, and the channel of the connection itself.
+/// The channel that this client opens, and the connection's control channel.
 const CHANNEL: u16 = 1;
 const CONNECTION: u16 = 0;
 const BASIC: u16 = 60;
-/// The content flag for a delivery mode, and the mode for persistent messages.
+/// Property flag for the delivery mode, and the mode for persistent messages.
 const HAS_DELIVERY_MODE: u16 = 1 << 12;
 const PERSISTENT: u8 = 2;
-/// Flag of a queue declaration.
+/// Queue declaration flag.
 const DURABLE: u8 = 2;
-/// Flag of a message: RabbitMQ returns it if the queue does not exist.
+/// Publish flag: RabbitMQ returns the message if the queue does not exist.
 const MANDATORY: u8 = 1;
 
-/// A method's class and its number in that class.
+/// A method's class ID and method ID.
 type Method = (u16, u16);
 const START: Method = (10, 10);
 const START_OK: Method = (10, 11);
@@ -41,14 +41,14 @@ const ACK: Method = (BASIC, 80);
 const CONFIRM: Method = (85, 10);
 const CONFIRM_OK: Method = (85, 11);
 
-/// One connection with one channel, on which RabbitMQ confirms messages.
+/// A connection with a single channel in confirm mode.
 pub(crate) struct Amqp {
     connection: Connection,
     in_flight: InFlight,
 }
 
 impl Amqp {
-    /// Connects as RabbitMQ's default user, which may connect only from the same machine.
+    /// Connects as RabbitMQ's default user, which is restricted to localhost.
     pub(crate) async fn open(server: &str) -> Result<Self> {
         let mut amqp = Self {
             connection: Connection::open(server).await?,
@@ -64,8 +64,8 @@ impl Amqp {
         ];
         amqp.write_method(CONNECTION, START_OK, &login);
         let tune = amqp.expect(TUNE).await?;
-        // Accept the limits of channels and frame size that the server offers; no heartbeats.
-        let limits = tune.get(..6).context("limits that are too short")?;
+        // Accept the server's channel and frame size limits, and disable heartbeats.
+        let limits = tune.get(..6).context("truncated tune arguments")?;
         amqp.write_method(CONNECTION, TUNE_OK, &[limits, &[0, 0]]);
         amqp.write_method(CONNECTION, OPEN, &[&short_string("/"), &[0, 0]]);
         amqp.expect(OPEN_OK).await?;
@@ -76,7 +76,7 @@ impl Amqp {
         Ok(amqp)
     }
 
-    /// Declares a queue that a majority of the nodes has on disk.
+    /// Declares a queue that is persisted on a majority of the nodes.
     pub(crate) async fn declare_quorum_queue(&mut self, number: u32) -> Result<()> {
         let kind = [
             &short_string("x-queue-type")[..],
@@ -114,7 +114,9 @@ impl Amqp {
             }
             let (method, mut arguments) = self.read_method().await?;
             ensure!(method == ACK, "{}", describe_unexpected(method, &arguments));
-            let number = arguments.try_get_u64().context("a confirm of nothing")?;
+            let number = arguments
+                .try_get_u64()
+                .context("confirm has no delivery tag")?;
             match arguments.first() {
                 Some(0) => self.in_flight.ack(number),
                 _ => self.in_flight.ack_up_to(number),
@@ -140,8 +142,8 @@ impl Amqp {
                     let class = payload.try_get_u16()?;
                     return Ok(((class, payload.try_get_u16()?), payload));
                 }
-                // A part of a returned message, whose method was an error before.
-                Some((kind, _)) => bail!("a frame of type {kind}"),
+                // Content of a returned message, whose method frame has already caused an error.
+                Some((kind, _)) => bail!("unexpected frame of type {kind}"),
             }
         }
     }
@@ -157,13 +159,13 @@ impl Amqp {
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         output.put_u8(kind);
         output.put_u16(channel);
-        output.put_u32(u32::try_from(bytes).expect("our messages are short"));
+        output.put_u32(u32::try_from(bytes).expect("frame size fits in u32"));
         parts.iter().for_each(|part| output.extend_from_slice(part));
         output.put_u8(FRAME_END);
     }
 }
 
-/// The type and payload of the first frame, if it has arrived completely.
+/// Returns the type and payload of the first frame, if it is complete.
 fn parse_frame(input: &mut BytesMut) -> Result<Option<(u8, Bytes)>> {
     let Some(size) = input.get(3..7) else {
         return Ok(None);
@@ -175,15 +177,15 @@ fn parse_frame(input: &mut BytesMut) -> Result<Option<(u8, Bytes)>> {
         return Ok(None);
     }
     let mut frame = input.split_to(bytes + FRAME_OVERHEAD_BYTES).freeze();
-    ensure!(frame.last() == Some(&FRAME_END), "a frame without end");
+    ensure!(frame.last() == Some(&FRAME_END), "missing frame end marker");
     let kind = frame.get_u8();
     Ok(Some((kind, frame.slice(6..6 + bytes))))
 }
 
-/// The arguments of a rejection contain the reason as text.
+/// Describes an unexpected method. The arguments of a rejection contain the reason as text.
 fn describe_unexpected(method: Method, arguments: &[u8]) -> String {
     let text = String::from_utf8_lossy(arguments);
-    format!("RabbitMQ says {method:?}: {text:?}")
+    format!("unexpected method {method:?} from RabbitMQ: {text:?}")
 }
 
 fn queue_name(number: u32) -> String {
@@ -191,12 +193,12 @@ fn queue_name(number: u32) -> String {
 }
 
 fn short_string(text: &str) -> Vec<u8> {
-    let length = u8::try_from(text.len()).expect("our names are short");
+    let length = u8::try_from(text.len()).expect("short string length fits in u8");
     [&[length], text.as_bytes()].concat()
 }
 
 fn long_string(bytes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(bytes.len()).expect("our texts are short");
+    let length = u32::try_from(bytes.len()).expect("long string length fits in u32");
     [&length.to_be_bytes(), bytes].concat()
 }
 

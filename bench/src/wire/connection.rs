@@ -1,4 +1,4 @@
-//! One connection with its read and write buffers.
+//! A connection with read and write buffers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -51,7 +51,7 @@ impl Connection {
         })
     }
 
-    /// Sends what is in `output`.
+    /// Sends the contents of `output`.
     pub(super) async fn flush(&mut self) -> Result<()> {
         match &mut self.stream {
             Stream::Plain(stream) => stream.write_all_buf(&mut self.output).await?,
@@ -63,7 +63,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends what is in `output`, and waits until there is more to read. Cancel-safe.
+    /// Sends the contents of `output`, then waits for more input. Cancel-safe.
     pub(super) async fn flush_and_read(&mut self) -> Result<()> {
         self.flush().await?;
         self.input.reserve(READ_BYTES);
@@ -76,7 +76,8 @@ impl Connection {
     }
 }
 
-/// Connections that trust this certificate. A process has only one target.
+/// Returns a connector that trusts the given certificate. The configuration is cached, because a
+/// process has only one target.
 fn connector(certificate: &str) -> Result<TlsConnector> {
     static CONFIG: OnceLock<Arc<ClientConfig>> = OnceLock::new();
     if let Some(config) = CONFIG.get() {
@@ -97,18 +98,19 @@ fn connector(certificate: &str) -> Result<TlsConnector> {
 pub(crate) enum ServerEvent {
     /// The server has accepted the message in this slot.
     Accepted(usize),
-    /// A message for the user that subscribed here. It is acknowledged already, if the protocol has acknowledgements.
+    /// A message for this connection's user. Already acknowledged, if the protocol has
+    /// acknowledgments.
     Delivered(Vec<u8>),
-    /// Nothing relevant.
+    /// An irrelevant event.
     Ignored,
 }
 
-/// Unanswered messages, for protocols that number messages from 1 and may answer many at once.
+/// Unacknowledged messages, for protocols that number messages from 1 and support cumulative acks.
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
     last: u64,
     slots: BTreeMap<u64, usize>,
-    /// Answered, but not yet returned by `next`.
+    /// Slots that are acknowledged but not yet returned by `pop_acked`.
     acked: Vec<usize>,
 }
 
@@ -118,19 +120,19 @@ impl InFlight {
         self.slots.insert(self.last, slot);
     }
 
-    /// The answer for one message.
+    /// Acknowledges one message.
     pub(super) fn ack(&mut self, number: u64) {
         self.acked.extend(self.slots.remove(&number));
     }
 
-    /// The answer for this message and all before it.
+    /// Acknowledges this message and all earlier ones.
     pub(super) fn ack_up_to(&mut self, number: u64) {
         let later = self.slots.split_off(&(number + 1));
         let acked = std::mem::replace(&mut self.slots, later);
         self.acked.extend(acked.into_values());
     }
 
-    /// A slot that has become free.
+    /// Returns a freed slot.
     pub(super) fn pop_acked(&mut self) -> Option<usize> {
         self.acked.pop()
     }

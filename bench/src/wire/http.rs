@@ -1,10 +1,10 @@
-//! A connection to a web server (HTTP/1.1), with one request at a time.
+//! An HTTP/1.1 connection with one request in flight at a time.
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufStream};
 use tokio::net::TcpStream;
 
-/// Bytes that are read at once.
+/// Read buffer size.
 const READ_BYTES: usize = 256 << 10;
 
 pub(crate) struct Http {
@@ -12,14 +12,14 @@ pub(crate) struct Http {
     buffer: Vec<u8>,
 }
 
-/// What a benchmark needs of an answer.
+/// The parts of a response that the benchmark needs.
 pub(crate) struct HttpResponse {
     pub(crate) location: String,
     pub(crate) body_bytes: u64,
 }
 
 impl Http {
-    /// Connects to this `host:port`.
+    /// Connects to the given `host:port`.
     pub(crate) async fn open(server: &str) -> Result<Self> {
         let stream = TcpStream::connect(server).await?;
         stream.set_nodelay(true)?;
@@ -29,20 +29,21 @@ impl Http {
         })
     }
 
-    /// Begins a request with a body of this size. `head` is the request line, and headers without a line break at the end.
+    /// Starts a request with a body of `body_bytes`. `head` is the request line and headers,
+    /// without a trailing line break.
     pub(crate) async fn begin_request(&mut self, head: &str, body_bytes: usize) -> Result<()> {
         let head = format!("{head}\r\nHost: bench\r\nContent-Length: {body_bytes}\r\n\r\n");
         self.stream.write_all(head.as_bytes()).await?;
         Ok(self.stream.flush().await?)
     }
 
-    /// Sends a part of the body.
+    /// Sends a chunk of the body.
     pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.stream.write_all(bytes).await?;
         Ok(self.stream.flush().await?)
     }
 
-    /// Sends a whole request, and reads the answer.
+    /// Sends a complete request and reads the response.
     pub(crate) async fn request(&mut self, head: &str, body: &[u8]) -> Result<HttpResponse> {
         self.begin_request(head, body.len()).await?;
         self.write(body).await?;
@@ -70,7 +71,7 @@ impl Http {
         while remaining > 0 {
             let chunk_bytes = self.buffer.len().min(remaining as usize);
             let count = self.stream.read(&mut self.buffer[..chunk_bytes]).await?;
-            ensure!(count > 0, "the answer ends too early");
+            ensure!(count > 0, "truncated response");
             remaining -= count as u64;
         }
         Ok(HttpResponse {

@@ -1,5 +1,5 @@
-//! Connections to the rivals, each with its own protocol, written by hand so that a generator stays one thread and sends
-//! everything that is due at once.
+//! Protocol clients for the baselines. They are hand-written, so that a generator stays
+//! single-threaded and sends all due messages in one batch.
 
 mod amqp;
 mod connection;
@@ -14,18 +14,18 @@ pub(crate) use nats::Nats;
 use serde::{Deserialize, Serialize};
 use xmpp::Xmpp;
 
-/// The protocol of a rival.
+/// The protocol of a baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Protocol {
-    /// NATS, with acknowledgements by JetStream.
+    /// NATS, with JetStream acknowledgments.
     Nats,
-    /// AMQP 0-9-1, with RabbitMQ's confirms.
+    /// AMQP 0-9-1, with RabbitMQ's publisher confirms.
     Amqp,
-    /// XMPP. Senders to offline users ask the server which messages it has accepted.
+    /// XMPP. Senders to offline users request acknowledgments from the server.
     Xmpp,
 }
 
-/// One connection that publishes, or receives, or both.
+/// A connection that publishes, receives, or both.
 pub(crate) enum Wire {
     Nats(Nats),
     Amqp(Amqp),
@@ -33,8 +33,8 @@ pub(crate) enum Wire {
 }
 
 impl Protocol {
-    /// The random bytes in a body of this length. XMPP carries text: in base64 a body holds only three quarters of its
-    /// length.
+    /// Returns the number of random bytes that fit in a body of this length. XMPP carries text, and
+    /// base64 leaves only three quarters of the length for data.
     pub(crate) fn random_bytes(self, body_bytes: usize) -> usize {
         match self {
             Self::Xmpp => body_bytes / 4 * 3,
@@ -53,7 +53,7 @@ impl Wire {
         })
     }
 
-    /// Connects a user that learns which of its messages the server has accepted.
+    /// Connects a user whose messages the server acknowledges.
     pub(crate) async fn open_sender(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
         let mut wire = Self::open(protocol, server, user).await?;
         if let Self::Xmpp(xmpp) = &mut wire {
@@ -62,17 +62,19 @@ impl Wire {
         Ok(wire)
     }
 
-    /// Connects a user that receives messages. No messages wait for it yet.
+    /// Connects a user that receives messages and has none queued yet.
     pub(crate) async fn open_receiver(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
         let mut wire = Self::open(protocol, server, user).await?;
         match &mut wire {
             Self::Xmpp(xmpp) => xmpp.send_presence_and_wait().await?,
-            Self::Nats(_) | Self::Amqp(_) => bail!("queues have no connected users"),
+            Self::Nats(_) | Self::Amqp(_) => {
+                bail!("message brokers do not support online receivers")
+            }
         }
         Ok(wire)
     }
 
-    /// Connects a user that receives the messages that have waited for it.
+    /// Connects a user that receives previously queued messages.
     pub(crate) async fn open_with_backlog(
         protocol: Protocol,
         server: &str,
@@ -81,12 +83,13 @@ impl Wire {
         let mut wire = Self::open(protocol, server, user).await?;
         match &mut wire {
             Self::Xmpp(xmpp) => xmpp.send_presence(),
-            _ => bail!("no messages wait there for a new connection"),
+            _ => bail!("this protocol does not deliver queued messages on connect"),
         }
         Ok(wire)
     }
 
-    /// Writes a message. `slot` is the place among the sender's messages in flight that the answer names.
+    /// Buffers a message. `slot` is its index in the sender's in-flight window, which the response
+    /// refers to.
     pub(crate) fn publish(&mut self, slot: usize, to: u32, body: &[u8]) {
         match self {
             Self::Nats(nats) => nats.publish(slot, to, body),
@@ -95,7 +98,7 @@ impl Wire {
         }
     }
 
-    /// Sends what was written, and waits for the next event. Cancel-safe.
+    /// Flushes buffered output and waits for the next event. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<ServerEvent> {
         match self {
             Self::Nats(nats) => nats.next().await,

@@ -1,11 +1,11 @@
-//! NATS' client protocol, as far as publishing to JetStream needs it.
+//! Minimal NATS client for publishing to JetStream.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, Bytes, BytesMut};
 
 use super::connection::{Connection, ServerEvent};
 
-/// One connection.
+/// A NATS connection.
 pub(crate) struct Nats {
     connection: Connection,
     inbox: String,
@@ -25,10 +25,10 @@ impl Nats {
         Ok(nats)
     }
 
-    /// Sends a request, and returns its answer.
+    /// Sends a request and returns its response.
     ///
     /// # Errors
-    /// When the connection breaks.
+    /// Fails if the connection breaks.
     pub(crate) async fn request(&mut self, subject: &str, body: &[u8]) -> Result<Bytes> {
         self.publish_to(subject, 0, body);
         loop {
@@ -59,7 +59,7 @@ impl Nats {
         Ok(ServerEvent::Accepted(slot))
     }
 
-    /// An answer to this client, with its slot; `None` when something else has arrived.
+    /// Reads a response and its slot. Returns `None` for any other operation.
     async fn read_response(&mut self) -> Result<Option<(usize, Bytes)>> {
         let (line, payload) = self.read_operation().await?;
         let mut tokens = line.split_ascii_whitespace();
@@ -69,12 +69,12 @@ impl Nats {
                 self.write(b"PONG\r\n");
                 return Ok(None);
             }
-            Some("-ERR") => bail!("the server says {line}"),
+            Some("-ERR") => bail!("server error: {line}"),
             _ => return Ok(None),
         }
-        let subject = tokens.next().context("a message has a subject")?;
+        let subject = tokens.next().context("message has no subject")?;
         let slot = subject.rsplit('.').next();
-        let slot = slot.context("the subject ends with the slot")?.parse()?;
+        let slot = slot.context("subject does not end with a slot")?.parse()?;
         Ok(Some((slot, payload)))
     }
 
@@ -92,7 +92,7 @@ impl Nats {
     }
 }
 
-/// The first operation, if it has arrived completely: its line, and the payload of a message.
+/// Returns the control line and message payload of the first operation, if it is complete.
 fn parse_operation(input: &mut BytesMut) -> Result<Option<(String, Bytes)>> {
     const END: &[u8] = b"\r\n";
     let Some(end) = input.windows(END.len()).position(|part| part == END) else {

@@ -1,4 +1,4 @@
-//! XMPP (RFC 6120), as far as chat messages and the server's acknowledgements (XEP-0198) need it.
+//! Minimal XMPP client (RFC 6120) for chat messages and server acknowledgments (XEP-0198).
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::Engine as _;
@@ -14,7 +14,7 @@ pub(crate) const DOMAIN: &str = "localhost";
 const ENABLE_ACKS: &str = "<enable xmlns='urn:xmpp:sm:3'/>";
 const ACK_REQUEST: &str = "<r xmlns='urn:xmpp:sm:3'/>";
 
-/// One connection.
+/// An XMPP connection.
 pub(crate) struct Xmpp {
     connection: Connection,
     reader: Reader,
@@ -48,7 +48,7 @@ impl Xmpp {
         Ok(xmpp)
     }
 
-    /// Makes the server answer which messages it has accepted.
+    /// Enables server acknowledgments of accepted messages.
     pub(super) async fn enable_acks(&mut self) -> Result<()> {
         self.write(ENABLE_ACKS);
         self.expect("enabled").await?;
@@ -56,12 +56,13 @@ impl Xmpp {
         Ok(())
     }
 
-    /// From now on messages arrive, first those that have waited.
+    /// Sends initial presence, which starts delivery, beginning with queued messages.
     pub(super) fn send_presence(&mut self) {
         self.write("<presence/>");
     }
 
-    /// As [`Xmpp::appear`], for a user without waiting messages. Returns when the server knows that the user is present.
+    /// Like [`Xmpp::send_presence`], for a user without queued messages. Waits until the server has
+    /// processed the presence.
     pub(super) async fn send_presence_and_wait(&mut self) -> Result<()> {
         self.send_presence();
         self.expect("presence").await
@@ -73,7 +74,7 @@ impl Xmpp {
         self.write(&format!(
             "<message type='chat' to='{to}@{DOMAIN}'><body>{body}</body></message>"
         ));
-        // Ask for an acknowledgement after every message, as if each had a sender that waits for the tick.
+        // Request an ack after every message, as if each sender were waiting for the tick.
         if self.acks_enabled {
             self.in_flight.record_sent(slot);
             self.write(ACK_REQUEST);
@@ -91,11 +92,11 @@ impl Xmpp {
             };
             match stanza.name.as_str() {
                 "a" => {
-                    let handled = stanza.handled.context("an ack that counts nothing")?;
+                    let handled = stanza.handled.context("ack has no count")?;
                     self.in_flight.ack_up_to(handled);
                 }
                 "message" => return Ok(ServerEvent::Delivered(BASE64.decode(&stanza.body)?)),
-                // A server may ask whether the messages before have arrived (XEP-0199).
+                // The server may ping to confirm that earlier messages have arrived (XEP-0199).
                 "iq" if stanza.is_request => {
                     self.write(&format!("<iq type='result' id='{}'/>", stanza.id));
                 }
@@ -104,7 +105,7 @@ impl Xmpp {
         }
     }
 
-    /// Opens a stream, as needed after each step of a login.
+    /// Opens a stream, which is required after each login step.
     async fn open_stream(&mut self) -> Result<()> {
         self.reader = Reader::default();
         self.write(&format!(
@@ -120,7 +121,7 @@ impl Xmpp {
                 let actual = &stanza.name;
                 ensure!(
                     actual == name,
-                    "the server answered <{actual}> and not <{name}>"
+                    "got <{actual}> from the server, expected <{name}>"
                 );
                 return Ok(());
             }
@@ -133,12 +134,12 @@ impl Xmpp {
     }
 }
 
-/// The account's name.
+/// Returns the account name.
 pub(crate) fn name(user: u32) -> String {
     format!("u{user}")
 }
 
-/// Not a secret: the server exists for one run, on the loopback interface.
+/// Not a secret: the server lives for one run and listens only on loopback.
 pub(crate) fn password(user: u32) -> String {
     format!("p{user}")
 }
@@ -147,7 +148,7 @@ pub(crate) fn password(user: u32) -> String {
 #[derive(Default)]
 struct Reader {
     parser: RawParser,
-    /// The number of open elements. A stanza stands directly in the stream.
+    /// Number of open elements. Stanzas are direct children of the stream element.
     depth: usize,
     in_body: bool,
     stanza: Stanza,
@@ -159,26 +160,28 @@ struct Stanza {
     name: String,
     id: String,
     is_request: bool,
-    /// In an ack: how many stanzas the server has accepted.
+    /// For an ack, the number of stanzas that the server has handled.
     handled: Option<u64>,
-    /// In a message.
+    /// For a message, its body.
     body: String,
 }
 
 impl Reader {
-    /// The next stanza, if it has arrived completely.
+    /// Returns the next stanza, if it is complete.
     fn next(&mut self, input: &mut BytesMut) -> Result<Option<Stanza>> {
         loop {
             let event = match self.parser.parse_buf(input, false) {
                 Ok(event) => event.context("the stream has ended")?,
                 Err(EndOrError::NeedMoreData) => return Ok(None),
-                Err(EndOrError::Error(error)) => bail!("the server sends no XML: {error}"),
+                Err(EndOrError::Error(error)) => bail!("invalid XML from the server: {error}"),
             };
             match event {
                 RawEvent::ElementHeadOpen(_, (_, name)) => self.start_element(&name)?,
                 RawEvent::Attribute(_, (None, name), value) if self.depth == 2 => {
                     match (name.as_str(), value.as_str()) {
-                        ("type", "error") => bail!("the server rejects: <{}>", self.stanza.name),
+                        ("type", "error") => {
+                            bail!("the server returned an error: <{}>", self.stanza.name)
+                        }
                         ("h", count) => self.stanza.handled = Some(count.parse()?),
                         ("type", "get") => self.stanza.is_request = true,
                         ("id", id) => id.clone_into(&mut self.stanza.id),
@@ -188,9 +191,9 @@ impl Reader {
                 RawEvent::Text(_, text) if self.in_body => self.stanza.body.push_str(&text),
                 RawEvent::ElementFoot(_) => {
                     self.in_body = false;
-                    self.depth = self.depth.checked_sub(1).context("more ends than begins")?;
+                    self.depth = self.depth.checked_sub(1).context("unmatched end tag")?;
                     match self.depth {
-                        0 => bail!("the server has ended the stream"),
+                        0 => bail!("the server closed the stream"),
                         1 => return Ok(Some(std::mem::take(&mut self.stanza))),
                         _ => {}
                     }
@@ -207,7 +210,7 @@ impl Reader {
             3 => {
                 self.in_body = name == "body";
                 let rejected = matches!(self.stanza.name.as_str(), "error" | "failure" | "failed");
-                ensure!(!rejected, "the server rejects: <{name}>");
+                ensure!(!rejected, "the server returned an error: <{name}>");
             }
             _ => {}
         }
@@ -224,7 +227,7 @@ mod tests {
 
     fn read(text: &str) -> Result<Vec<Stanza>> {
         let (mut reader, mut stanzas) = (Reader::default(), Vec::new());
-        // One byte at a time, the smallest pieces that can arrive.
+        // Feed one byte at a time, the worst-case fragmentation.
         for byte in format!("{STREAM_HEADER}{text}").bytes() {
             let mut input = BytesMut::from(&[byte][..]);
             while let Some(stanza) = reader.next(&mut input)? {

@@ -1,6 +1,7 @@
-//! Injects faults into a cluster under load and checks whether it keeps its promises. `cargo xtask chaos` runs it.
+//! Injects faults into a cluster under load and checks that its guarantees hold. Run by
+//! `cargo xtask chaos`.
 //!
-//! The last line of standard output is one JSON object for each scenario. Progress goes to standard error.
+//! Each scenario ends with one line of JSON on stdout. Progress goes to stderr.
 
 use std::ffi::OsString;
 use std::fs;
@@ -15,47 +16,48 @@ use roost_chaos_tests::hosts::sandbox;
 use roost_chaos_tests::runner::matrix::{self, Run};
 use roost_chaos_tests::runner::{self, Options, scenario};
 
-/// Injects faults into a cluster under load and checks whether it keeps its promises.
+/// Injects faults into a cluster under load and checks that its guarantees hold.
 #[derive(Debug, Parser)]
 #[command(name = "chaos")]
 struct Args {
-    /// The scenario to run; see --list. Several, separated by commas, run one after the other. Each ends with a line of its
-    /// own, and the exit code covers all of them [default: processes+partitions, on one cluster].
+    /// Scenario to run; see --list. Comma-separated scenarios run in sequence. Each prints its own
+    /// result line, and the exit code covers all of them [default: processes+partitions, on one
+    /// cluster].
     #[arg(long, value_delimiter = ',')]
     scenario: Vec<String>,
-    /// Minimum duration; the scenario is repeated until it is reached.
+    /// Minimum duration in seconds; the scenario repeats until it has elapsed.
     #[arg(long, default_value_t = 0)]
     seconds: u64,
-    /// Minimum duration of each fault.
+    /// Minimum duration of each fault, in seconds.
     #[arg(long, default_value_t = 6)]
     hold: u64,
-    /// Seed of all random choices; random if not given.
+    /// Seed for all random choices; random if omitted.
     #[arg(long)]
     seed: Option<u64>,
-    /// Number of nodes; by default as many as the scenario needs.
+    /// Number of nodes; defaults to what the scenario requires.
     #[arg(long)]
     nodes: Option<u16>,
-    /// Messages per second of all clients together; 0: as many as the cluster accepts.
+    /// Total messages per second across all clients; 0 means as many as the cluster accepts.
     #[arg(long, default_value_t = 1_000.0)]
     rate: f64,
-    /// Directory for the reports.
+    /// Output directory for reports.
     #[arg(long, default_value = "chaos-reports")]
     out: PathBuf,
-    /// Lists all scenarios and runs none.
+    /// List all scenarios and exit.
     #[arg(long)]
     list: bool,
-    /// Adds each run to this file. Without --scenario it runs the faults that the matrix still lacks, until it is complete
-    /// or for about --seconds. It succeeds only when the matrix is complete.
+    /// Append each run to this file. Without --scenario, run the faults missing from the matrix
+    /// until it is complete or about --seconds have elapsed, and succeed only if it is complete.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = DEFAULT_MATRIX_FILE)]
     matrix: Option<PathBuf>,
-    /// The tested commit, recorded in the matrix.
+    /// Commit under test, recorded in the matrix.
     #[arg(long, default_value = "unknown")]
     commit: String,
 }
 
-/// Default file of the matrix, relative to the root of the checkout.
+/// Default matrix file, relative to the repository root.
 const DEFAULT_MATRIX_FILE: &str = "chaos-tests/matrix.jsonl";
-/// The file with the reasons of all failed scenarios of a run, in the directory for reports.
+/// File in the report directory that lists why each failed scenario failed.
 const FAILURES_FILE: &str = "failed.txt";
 /// The default scenario.
 const DEFAULT_SCENARIO: &str = "processes+partitions";
@@ -82,13 +84,13 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the faults that the matrix lacks.
+/// Runs the faults that are missing from the matrix.
 fn fill_matrix(args: &Args, file: &Path) -> Result<bool> {
     let deadline = Instant::now() + Duration::from_secs(args.seconds);
     let mut passed = true;
     while let Some(scenario) = matrix::next_scenario(&matrix::read(file)?, sandbox::is_root()) {
         if args.seconds > 0 && Instant::now() >= deadline {
-            eprintln!("the matrix still lacks {}", scenario.fault_names());
+            eprintln!("the matrix is still missing {}", scenario.fault_names());
             return Ok(false);
         }
         passed &= run_in_sandbox(args, &scenario.fault_names())?;
@@ -119,14 +121,14 @@ fn run_all(args: &Args) -> Result<bool> {
     for name in scenarios {
         passed &= run_in_sandbox(args, name)?;
     }
-    // Repeated at the end, where it is not lost between the lines of the other scenarios.
+    // Repeat the failures at the end, so that they are not buried in the output of other scenarios.
     if let Ok(reasons) = fs::read_to_string(&failures_file) {
-        eprint!("these scenarios failed:\n{reasons}");
+        eprint!("failed scenarios:\n{reasons}");
     }
     Ok(passed)
 }
 
-/// Notes why a scenario failed. Scenarios run in processes of their own.
+/// Records why a scenario failed. Uses a file because each scenario runs in its own process.
 fn record_failure(out: &Path, name: &str, seed: u64, reasons: &[String]) -> Result<()> {
     fs::create_dir_all(out)?;
     let path = out.join(FAILURES_FILE);
@@ -144,23 +146,23 @@ fn run_in_sandbox(args: &Args, name: &str) -> Result<bool> {
     let needs_root = find_scenario(name)?.faults_requiring_root();
     ensure!(
         needs_root.is_empty() || sandbox::is_root(),
-        "{name} needs root for {}; `laptop` has the faults that need none",
+        "{name} requires root for {}; `rootless` contains the faults that do not",
         needs_root.join(", ")
     );
     sandbox::enter(&child_args(args, name))
 }
 
 fn find_scenario(name: &str) -> Result<scenario::Scenario> {
-    scenario::parse(name).with_context(|| format!("there is no scenario {name}; see --list"))
+    scenario::parse(name).with_context(|| format!("unknown scenario {name}; see --list"))
 }
 
-/// The arguments of the process that runs one scenario.
+/// Returns the arguments for the child process that runs one scenario.
 fn child_args(args: &Args, name: &str) -> Vec<OsString> {
     let seed = args.seed.unwrap_or_else(rand::random);
     let mut argv: Vec<OsString> = [
         ("--scenario", name.to_owned()),
         ("--seed", seed.to_string()),
-        // With a matrix, the limit is for all runs together.
+        // With a matrix, the duration applies to all runs combined.
         (
             "--seconds",
             match args.matrix {
@@ -196,7 +198,7 @@ fn run(args: &Args, name: &str) -> Result<bool> {
         out: args.out.clone(),
     };
     eprintln!("== {name}, seed {}", options.seed);
-    let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
+    let runtime = tokio::runtime::Runtime::new().context("failed to start the runtime")?;
     let verdict = runtime.block_on(async {
         tokio::select! {
             verdict = runner::run(&options) => verdict,
@@ -204,13 +206,13 @@ fn run(args: &Args, name: &str) -> Result<bool> {
         }
     });
     let verdict = verdict.inspect_err(|error| {
-        // There was nothing to judge. The last line of output must show that too.
+        // There is no history to check. The last line of output must still report the failure.
         let empty_verdict = serde_json::json!({
             "scenario": name, "seed": options.seed, "accepted": 0, "lost": 0, "duplicated": 0, "reordered": 0,
             "longest_unavailable_ms": null, "failures": [format!("{error:#}")],
         });
         println!("{empty_verdict}");
-        // The error itself is reported by the caller.
+        // The caller reports the error itself.
         let _ = record_failure(&args.out, name, options.seed, &[format!("{error:#}")]);
     })?;
     let reasons = verdict.failure_reasons();

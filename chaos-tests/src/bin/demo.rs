@@ -1,7 +1,8 @@
-//! The demo of `cargo xtask demo`: a thousand messages, one node killed in the middle, nothing lost.
+//! The demo behind `cargo xtask demo`: sends 1,000 messages, kills a node halfway through, and
+//! loses nothing.
 //!
-//! Starts three nodes on free ports with a temporary directory. Succeeds only if every step is as described, and always ends
-//! within its time limit. The nodes end with it.
+//! Starts three nodes on free ports in a temporary directory. Succeeds only if every step behaves
+//! as described, and always finishes within its timeout. The nodes stop when it exits.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -16,13 +17,14 @@ use roost_client::{Credentials, Delivery, SendResult, Status};
 const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";
 const MESSAGES: usize = 1_000;
-/// Number of accepted messages before the kill.
+/// Number of messages accepted before the kill.
 const KILL_AFTER: usize = MESSAGES / 2;
-/// Maximum number of messages without an answer. The kill then comes while messages are in flight.
+/// Maximum number of messages in flight. Pipelining ensures that some are in flight during the
+/// kill.
 const PIPELINE: usize = 64;
-/// Limit for each step.
+/// Timeout for each step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Limit for the whole demo.
+/// Timeout for the whole demo.
 const DEMO_TIMEOUT: Duration = Duration::from_secs(150);
 
 #[tokio::main]
@@ -62,7 +64,7 @@ async fn run_demo() -> Result<()> {
     let deliveries = listener.receive(MESSAGES, STEP_TIMEOUT).await?;
     check_order(&deliveries)?;
     narrator.print(format_args!(
-        "Bob came online through node-{surviving_node}: all {MESSAGES} arrived, once and in order"
+        "Bob came online via node-{surviving_node}: all {MESSAGES} arrived exactly once and in order"
     ));
     check_receipts(
         &cluster,
@@ -79,7 +81,7 @@ async fn run_demo() -> Result<()> {
     Ok(())
 }
 
-/// Ann sends, and the leader of Bob's shard is killed half way.
+/// Sends Ann's messages and kills the leader of Bob's shard halfway through.
 async fn send_across_kill(
     cluster: &mut TestCluster,
     narrator: &Narrator,
@@ -126,7 +128,7 @@ async fn send_across_kill(
         }
     }
     narrator.print(format_args!(
-        "all {MESSAGES} accepted; the kill cost one pause of {:.1} s",
+        "all {MESSAGES} accepted; the kill caused a single pause of {:.1} s",
         longest_wait.as_secs_f64()
     ));
     Ok(responses)
@@ -138,16 +140,16 @@ fn check_order(deliveries: &[Delivery]) -> Result<()> {
         let body = format!("message {number} of {MESSAGES}");
         ensure!(
             delivery.envelope.id == id && delivery.envelope.body == body,
-            "entry {number} is {}, not {id}",
+            "entry {number} is {}, expected {id}",
             delivery.envelope.id
         );
     }
     let cursors: BTreeSet<_> = deliveries.iter().map(Delivery::cursor).collect();
-    ensure!(cursors.len() == MESSAGES, "some arrived twice");
+    ensure!(cursors.len() == MESSAGES, "some messages were duplicated");
     Ok(())
 }
 
-/// Bob acknowledges the messages, then marks them as read, and Ann sees both.
+/// Bob acks the messages, then marks them as read, and Ann receives both receipts.
 async fn check_receipts(
     cluster: &TestCluster,
     narrator: &Narrator,

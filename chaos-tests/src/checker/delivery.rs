@@ -1,4 +1,5 @@
-//! Compares deliveries with accepted messages: none is lost, invented, duplicated or removed too early.
+//! Checks deliveries against accepted messages: none is lost, fabricated, duplicated or removed too
+//! early.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,7 @@ pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
     violations
 }
 
-/// Checks that a delivered message was sent, with this body, and was not rejected.
+/// Checks that a delivered message was sent with the same body and was not rejected.
 fn check_was_sent(index: &HistoryIndex, delivery: &Delivery) -> Option<Violation> {
     let message = delivery.message.clone();
     let device = delivery.device.clone();
@@ -37,7 +38,8 @@ fn check_was_sent(index: &HistoryIndex, delivery: &Delivery) -> Option<Violation
     None
 }
 
-/// Checks that each message has one place at each device, and that a client which keeps its cursor receives it once.
+/// Checks that each message has a single ref on each device, and that a client that retains its
+/// cursor receives it only once.
 fn check_no_duplicates(index: &HistoryIndex) -> Vec<Violation> {
     let mut refs: BTreeMap<(&Device, &MessageKey), MessageRef> = BTreeMap::new();
     let mut seen: BTreeSet<(ClientId, MessageRef)> = BTreeSet::new();
@@ -64,8 +66,8 @@ fn check_no_duplicates(index: &HistoryIndex) -> Vec<Violation> {
     violations
 }
 
-/// Checks that all answers and deliveries agree on one message for each place in a queue. Places without an incarnation are
-/// ignored, because they are ambiguous.
+/// Checks that all responses and deliveries agree on which message each ref identifies. Refs
+/// without an incarnation are ambiguous and are ignored.
 fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
     let accepted = index.messages.iter().flat_map(|(key, message)| {
         let refs = message
@@ -100,7 +102,7 @@ fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
     violations
 }
 
-/// Finds entries that were delivered again after their acknowledgement was committed.
+/// Finds entries that were redelivered after their ack was committed.
 fn check_no_redelivery(index: &HistoryIndex) -> impl Iterator<Item = Violation> + '_ {
     let redelivered = |delivery: &&Delivery| {
         let started = index.clients[&delivery.client].started;
@@ -113,7 +115,8 @@ fn check_no_redelivery(index: &HistoryIndex) -> impl Iterator<Item = Violation> 
     })
 }
 
-/// Checks that every drained device received every accepted message, except for those removed from a full queue.
+/// Checks that every drained device received every accepted message, except those evicted from a
+/// full queue.
 fn check_no_loss(index: &HistoryIndex) -> Vec<Violation> {
     let mut receivers: BTreeMap<&MessageKey, BTreeSet<&Device>> = BTreeMap::new();
     for delivery in &index.deliveries {
@@ -154,7 +157,8 @@ fn must_receive(message: &Message, lifecycle: &DeviceLifecycle) -> bool {
         && !message.may_have_expired(drained.at_us)
 }
 
-/// Whether a full queue dropped the message after another device had it, and this device was told.
+/// Whether a full queue evicted the message after another device received it, and this device was
+/// notified.
 pub(super) fn was_evicted(index: &HistoryIndex, message: &Message, device: &Device) -> bool {
     let accepted = message.accepted();
     accepted.is_some_and(|(_, message_ref)| index.was_evicted(device, message_ref))

@@ -1,5 +1,5 @@
-//! What the members of a group have heard, compared with what they must hear: who is a member when a message is accepted gets it
-//! once, and all get the messages in the same order.
+//! Checks group delivery: every user who is a member when a message is accepted receives it exactly
+//! once, and all members receive messages in the same order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,46 +7,49 @@ use anyhow::{Context as _, Result, bail, ensure};
 use prost::Message as _;
 use roost_client::wire::v1::{Envelope, Notice, notice};
 
-/// What a member hears at one place of the group.
+/// An entry that a member receives at one seq of the group.
 #[derive(Clone, Debug, PartialEq)]
 enum LogEntry {
     Message {
         from: String,
         id: String,
     },
-    /// The guest is a member from here on, or no longer.
+    /// The guest joined (`true`) or left (`false`).
     GuestMembership(bool),
-    /// Another notice.
+    /// Any other notice.
     Other,
 }
 
-/// A group whose writers are always members, and a guest who comes and goes.
+/// A group with permanent members who write, and a guest who repeatedly joins and leaves.
 #[derive(Clone, Debug)]
 pub struct Group {
     /// The group's address.
     pub address: String,
-    /// The users who write.
+    /// The users who send messages.
     pub writers: Vec<String>,
-    /// The user who comes and goes.
+    /// The user who joins and leaves.
     pub guest: String,
 }
 
-/// What one member has heard, by the places in the group.
+/// The entries that one member has received, by group seq.
 #[derive(Clone, Debug, Default)]
 pub struct Log(BTreeMap<u64, LogEntry>);
 
 impl Group {
-    /// Adds an entry of a member's queue to his log, if it belongs to this group.
+    /// Appends an entry from a member's queue to their log, if it belongs to this group.
     ///
     /// # Errors
-    /// When the entry comes twice or out of order, or is not what a group passes on.
+    /// Fails if the entry is duplicated, out of order, or not something that a group forwards.
     pub fn record(&self, log: &mut Log, envelope: Envelope) -> Result<()> {
         if envelope.group != self.address {
             return Ok(());
         }
-        let seq = envelope.message_ref.context("no place in the group")?.seq;
+        let seq = envelope
+            .message_ref
+            .context("group entry has no message ref")?
+            .seq;
         let last = log.0.last_key_value().map_or(0, |(last, _)| *last);
-        ensure!(seq > last, "place {seq} came after {last}");
+        ensure!(seq > last, "seq {seq} arrived after {last}");
         log.0.insert(seq, self.parse_entry(envelope)?);
         Ok(())
     }
@@ -58,7 +61,7 @@ impl Group {
         }
         let Some(notice::Notice::GroupChanged(change)) = Notice::decode(envelope.body)?.notice
         else {
-            bail!("a group passes on a notice of something else");
+            bail!("the group forwarded an unrelated notice");
         };
         let contains_guest = |users: &[String]| users.contains(&self.guest);
         Ok(
@@ -73,26 +76,27 @@ impl Group {
         )
     }
 
-    /// Compares the logs of the writers, in their order, and of the guest. `sent` has the ids of all accepted messages by their
-    /// places. The guest is a member between its own notices; the others hear later that it has joined. Returns how often the guest came
-    /// or went.
+    /// Compares the logs of the writers (in the order of `writers`) and the guest, and returns how
+    /// many times the guest joined or left. `sent` maps seqs to the ids of all accepted messages.
+    /// The guest is a member between its own notices; the others are notified of a join later.
     ///
     /// # Errors
-    /// When a member lacks a message, has one without being a member, or has another order than the others.
+    /// Fails if a member misses a message, a non-member receives one, or members disagree on the
+    /// order.
     pub fn check(&self, sent: &BTreeMap<u64, String>, logs: &[Log], guest: &Log) -> Result<usize> {
-        // Each log lacks only the messages of its owner.
+        // Each log lacks only its owner's messages.
         let mut all = BTreeMap::new();
         for (seq, entry) in logs.iter().flat_map(|log| &log.0) {
             let existing = *all.entry(*seq).or_insert(entry);
             ensure!(
                 existing == entry,
-                "place {seq} is {existing:?} and {entry:?}"
+                "seq {seq} is both {existing:?} and {entry:?}"
             );
         }
         for (seq, id) in sent {
             let is_delivered =
                 matches!(all.get(seq), Some(LogEntry::Message { id: entry, .. }) if entry == id);
-            ensure!(is_delivered, "the message at place {seq} is lost: {id}");
+            ensure!(is_delivered, "the message at seq {seq} was lost: {id}");
         }
         let seqs: BTreeSet<u64> = all.keys().chain(guest.0.keys()).copied().collect();
         let (mut is_member, mut changes) = (false, 0);
@@ -104,19 +108,19 @@ impl Group {
             match all.get(&seq) {
                 Some(LogEntry::GuestMembership(joined)) => ensure!(
                     is_member == *joined,
-                    "place {seq}: the others hear that the guest is a member: {joined}, and it is otherwise"
+                    "seq {seq}: the others were notified that the guest's membership is {joined}, but the guest's log disagrees"
                 ),
                 Some(LogEntry::Message { from, id }) => {
                     for (log, writer) in logs.iter().zip(&self.writers) {
                         let received = log.0.contains_key(&seq);
                         ensure!(
                             received != (writer == from),
-                            "{id} of {from} at place {seq}: {writer} has it: {received}"
+                            "{id} from {from} at seq {seq}: received by {writer}: {received}"
                         );
                     }
                     ensure!(
                         guest_entry.is_some() == is_member,
-                        "{id} of {from} at place {seq}: the guest is a member: {is_member}, and it came otherwise"
+                        "{id} from {from} at seq {seq}: delivery to the guest contradicts its membership ({is_member})"
                     );
                 }
                 Some(LogEntry::Other) | None => {}
@@ -176,7 +180,8 @@ mod tests {
         log
     }
 
-    /// Ann writes 1, 4 and 6. The guest is a member from 2 to 5, and the others hear at 3 that it has joined.
+    /// Ann sends 1, 4 and 6. The guest is a member from 2 to 5, and the others are notified of the
+    /// join at 3.
     fn check_with_guest_messages(guest_seqs: &[u64]) -> Result<usize> {
         let [own_notice, joined, left] = [
             change(2, &["eve"], &[]),

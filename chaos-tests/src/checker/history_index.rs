@@ -1,11 +1,11 @@
-//! The lines of a history, sorted by message, device and client, without any judgement.
+//! Indexes the events of a history by message, device and client. Performs no checks.
 
 use std::collections::BTreeMap;
 
 use super::MessageKey;
 use crate::history::{ClientId, DeliveryStatus, Device, Digest, Event, MessageRef, Record};
 
-/// Line number, which orders cause and effect, and time of an event.
+/// Line number and timestamp of an event. The line number defines the causal order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EventTime {
     pub(super) line: usize,
@@ -18,19 +18,19 @@ pub(super) struct HistoryIndex {
     pub(super) devices: BTreeMap<Device, DeviceLifecycle>,
     pub(super) clients: BTreeMap<ClientId, Client>,
     pub(super) deliveries: Vec<Delivery>,
-    /// Acknowledgements, by user.
+    /// Acks, by user.
     acks: BTreeMap<String, Vec<CursorUpdate>>,
-    /// Requested acknowledgements, by device.
+    /// Requested acks, by device.
     ack_requests: BTreeMap<Device, Vec<(ClientId, CursorUpdate)>>,
     /// The first entry that each device received.
     first_delivery: BTreeMap<Device, (EventTime, MessageRef)>,
-    /// Acknowledgements known to be committed, by device.
+    /// Acks known to be committed, by device.
     committed: BTreeMap<Device, Vec<CursorUpdate>>,
     /// Read marks, by reader and sender.
     reads: BTreeMap<(String, String), Vec<CursorUpdate>>,
-    /// From when on clocks may differ, and by how many milliseconds.
+    /// Start of the allowed clock skew, and its size in milliseconds.
     clock_skew: Option<(EventTime, u64)>,
-    /// Bound of a queue, if the run may reach it.
+    /// Queue limit, if the run may reach it.
     queue_entries_max: Option<u64>,
 }
 
@@ -66,7 +66,8 @@ pub(super) struct Client {
     pub(super) device: Device,
     pub(super) started: EventTime,
     pub(super) cursor: Option<MessageRef>,
-    /// In the order in which the client got them. A message that is sent again keeps its first position.
+    /// Messages in the order in which they were submitted. A resent message keeps its original
+    /// position.
     pub(super) sent: Vec<MessageKey>,
     pub(super) incoming: Vec<(EventTime, Incoming)>,
     pub(super) receipts: Vec<(EventTime, MessageKey, DeliveryStatus)>,
@@ -79,7 +80,7 @@ pub(super) enum Incoming {
     Skipped(MessageRef, u64),
 }
 
-/// A cursor that a client moved: requested, or known to be committed.
+/// An ack or read mark, either requested or known to be committed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CursorUpdate {
     pub(super) time: EventTime,
@@ -130,7 +131,7 @@ impl HistoryIndex {
             } => {
                 let state = Client::new(device.clone(), time, *cursor);
                 self.clients.insert(*client, state);
-                // A client that starts with a cursor acknowledges everything up to it.
+                // Starting with a cursor implicitly acks everything up to it.
                 if let Some(cursor) = cursor {
                     self.add_ack(time, *client, *cursor, false);
                 }
@@ -213,7 +214,7 @@ impl HistoryIndex {
         }
     }
 
-    /// Shortens times to live by the allowed difference between clocks.
+    /// Shortens TTLs by the allowed clock skew.
     fn adjust_for_clock_skew(&mut self) {
         let Some((since, skew_ms)) = self.clock_skew else {
             return;
@@ -236,11 +237,12 @@ impl HistoryIndex {
         self.devices.entry(device.clone()).or_default()
     }
 
-    /// A client that acts before it starts is an error of the test that wrote the history, not of the system under test.
+    /// Panics if the client has not started, which is a bug in the test, not in the system under
+    /// test.
     fn client_mut(&mut self, client: ClientId) -> &mut Client {
         self.clients
             .get_mut(&client)
-            .unwrap_or_else(|| panic!("{client:?} acts in the history before it starts"))
+            .unwrap_or_else(|| panic!("{client:?} appears in the history before it starts"))
     }
 
     fn key(&mut self, client: ClientId, to: &str, id: &str) -> MessageKey {
@@ -328,12 +330,12 @@ impl HistoryIndex {
         });
     }
 
-    /// Acknowledgements by all devices of a user.
+    /// Returns the acks from all devices of a user.
     pub(super) fn acks(&self, user: &str) -> impl Iterator<Item = CursorUpdate> + '_ {
         self.acks.get(user).into_iter().flatten().copied()
     }
 
-    /// Whether another client of the device requested the acknowledgement of a place before.
+    /// Whether another client of the device requested an ack covering the entry before `before`.
     pub(super) fn acked_by_other_client(
         &self,
         device: &Device,
@@ -347,8 +349,8 @@ impl HistoryIndex {
         })
     }
 
-    /// The furthest place that other clients of the device had requested to acknowledge. Without such a request: the place
-    /// before the first entry that the device received.
+    /// Returns the highest ack requested by other clients of the device or, if there is none, the
+    /// ref just before the first entry that the device received.
     pub(super) fn resume_point(
         &self,
         device: &Device,
@@ -370,7 +372,7 @@ impl HistoryIndex {
         requests.map(|(_, mark)| mark.cursor).max().or_else(first)
     }
 
-    /// Whether the device's acknowledgement of a place was committed before.
+    /// Whether the device's ack of the entry was committed before `before`.
     pub(super) fn is_committed(
         &self,
         device: &Device,
@@ -381,8 +383,8 @@ impl HistoryIndex {
         marks.any(|mark| mark.time < before && mark.covers(message_ref))
     }
 
-    /// Whether an entry may be missing at a device: the device was told so, another device had acknowledged the entry
-    /// before, and there were enough messages to fill the queue.
+    /// Whether a device may miss an entry because of eviction: the device was notified, another
+    /// device had already acked the entry, and enough messages were sent to fill the queue.
     pub(super) fn was_evicted(&self, device: &Device, message_ref: MessageRef) -> bool {
         let Some(max) = self.queue_entries_max else {
             return false;
@@ -398,7 +400,7 @@ impl HistoryIndex {
             let mut marks = marks.iter();
             marks.any(|(_, mark)| mark.time < reported_at && mark.covers(message_ref))
         });
-        // A sender's share is used up when half of the queue is taken.
+        // A sender's share is exhausted when the queue is half full.
         acked_elsewhere && self.messages_before(&device.user, reported_at) >= max / 2
     }
 
@@ -415,14 +417,14 @@ impl HistoryIndex {
         })
     }
 
-    /// Maximum number of messages to a user that may have been accepted before.
+    /// Upper bound on the number of messages to a user that were accepted before `before`.
     fn messages_before(&self, user: &str, before: EventTime) -> u64 {
         let to_user = self.messages.iter().filter(|(key, _)| key.to == user);
         let sent = to_user.filter(|(_, message)| message.first_sent().is_some_and(|s| s < before));
         sent.count() as u64
     }
 
-    /// Read marks of a user for messages from `sender`.
+    /// Returns a user's read marks for messages from `sender`.
     pub(super) fn reads(
         &self,
         user: &str,
@@ -448,7 +450,7 @@ impl Client {
 }
 
 impl Message {
-    /// The place in the first acceptance.
+    /// Returns the time and message ref of the first acceptance.
     pub(super) fn accepted(&self) -> Option<(EventTime, MessageRef)> {
         self.responses
             .iter()
@@ -474,7 +476,7 @@ impl Message {
         self.sends.first().map(|send| send.time)
     }
 
-    /// Whether the time to live may have ended by then. Without a time to live, a message outlasts any history.
+    /// Whether the TTL may have elapsed by `at_us`. A message without a TTL outlives any history.
     pub(super) fn may_have_expired(&self, at_us: u64) -> bool {
         self.sends.iter().any(|send| {
             send.ttl_ms

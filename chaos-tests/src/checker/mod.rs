@@ -1,11 +1,13 @@
-//! Compares a history with the contract and returns every violation with its evidence.
+//! Checks a history against the contract and returns every violation with its evidence.
 //!
-//! A pure function: the same history always gives the same result. It never guesses. What the history leaves open (an answer
-//! that never arrived, a device that was not drained) is no violation. It assumes that no client is dropped while a final
-//! rejection is still in transit to it, because nothing records such a gap in a conversation.
+//! The checker is a pure function of the history, and it never guesses. Indeterminate outcomes (a
+//! response that never arrived, a device that was not drained) are not violations. It assumes that
+//! no client is dropped while a final rejection is in transit to it, because nothing records such a
+//! gap in a conversation.
 //!
-//! `facts` turns the lines into messages, devices and clients. `delivery` (C2, C3, C5), `order` (C4), `ticks` (C6) and
-//! `answers` (stable codes) check one aspect each. [`group`] stands alone: it compares what the members of a group have heard.
+//! `history_index` groups the events by message, device and client. `delivery` (C2, C3, C5),
+//! `order` (C4), `receipts` (C6) and `responses` (stable codes) each check one aspect. [`group`] is
+//! independent: it compares what the members of a group received.
 
 mod delivery;
 pub mod group;
@@ -34,7 +36,7 @@ pub struct MessageKey {
     pub id: String,
 }
 
-/// One violation of the contract.
+/// A violation of the contract.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// The message was accepted and did not expire, but no device of the recipient received it.
@@ -45,33 +47,33 @@ pub enum Violation {
         /// A device that existed when the message was accepted.
         device: Device,
     },
-    /// One device received the message, and another device that existed did not.
+    /// One device received the message, but another existing device did not.
     #[error("removed too early: {device} did not receive {message}, but another device did")]
     RemovedEarly {
         /// The message.
         message: MessageKey,
-        /// The device without the message.
+        /// The device that missed the message.
         device: Device,
     },
-    /// Two messages had the same place in a queue, so the first one was taken back.
-    #[error("place reused: {message} is at {place}, where {first} was before")]
+    /// Two messages had the same ref in a queue, so the first one was rolled back.
+    #[error("message ref reused: {message} is at {place}, which was already assigned to {first}")]
     SeqReused {
         /// The later message.
         message: MessageKey,
         /// The earlier message.
         first: MessageKey,
-        /// Their place.
+        /// The ref that they share.
         place: MessageRef,
     },
     /// A device received a message that no client sent.
     #[error("never sent: {device} received {message}")]
     NeverSent {
-        /// The message, as the delivery named it.
+        /// The message, as identified by the delivery.
         message: MessageKey,
         /// The device that received it.
         device: Device,
     },
-    /// The message was delivered although its sender got a final rejection.
+    /// The message was delivered even though its sender received a final rejection.
     #[error("delivered after a final rejection: {device} received {message}")]
     DeliveredAfterRejection {
         /// The message.
@@ -79,29 +81,29 @@ pub enum Violation {
         /// The device that received it.
         device: Device,
     },
-    /// The delivered body differs from the sent one.
-    #[error("body changed: {device} received {message} with a different body than was sent")]
+    /// The delivered body differs from the body that was sent.
+    #[error("body changed: {device} received {message} with a body that was never sent")]
     BodyChanged {
         /// The message.
         message: MessageKey,
         /// The device that received it.
         device: Device,
     },
-    /// A client that keeps its cursor received the message twice.
+    /// A client that retains its cursor received the message twice.
     #[error("duplicated: {device} received {message} at {first} and again at {again}")]
     Duplicated {
         /// The message.
         message: MessageKey,
         /// The device that received it.
         device: Device,
-        /// Its place the first time.
+        /// Message ref of the first delivery.
         first: MessageRef,
-        /// Its place the second time.
+        /// Message ref of the second delivery.
         again: MessageRef,
     },
-    /// An entry was delivered again although the device's acknowledgement of it had been committed before the client
+    /// An entry was redelivered even though the device's ack for it was committed before the client
     /// started.
-    #[error("came back: {device} received {message} again after its acknowledgement was committed")]
+    #[error("redelivered: {device} received {message} again after its ack was committed")]
     Redelivered {
         /// The message.
         message: MessageKey,
@@ -118,7 +120,8 @@ pub enum Violation {
         /// The entry that arrived next.
         then: MessageRef,
     },
-    /// Sequence numbers are missing between two entries, and the client was not told that they were skipped.
+    /// Sequence numbers are missing between two entries, and the client was not notified that they
+    /// were skipped.
     #[error("gap: {device} received the entry at {then} right after the entry at {first}")]
     QueueGap {
         /// The device that received them.
@@ -128,9 +131,9 @@ pub enum Violation {
         /// The first entry after the gap.
         then: MessageRef,
     },
-    /// Messages of one client in one conversation changed their order.
+    /// Messages from one client in one conversation were reordered.
     #[error(
-        "out of order: {later} was sent after {earlier} by the same client, but is before it in the queue"
+        "out of order: {later} was sent after {earlier} by the same client, but precedes it in the queue"
     )]
     OutOfOrder {
         /// The message that was sent first.
@@ -138,27 +141,28 @@ pub enum Violation {
         /// The message that was sent later.
         later: MessageKey,
     },
-    /// A message is missing between others of the same conversation, and was neither rejected nor expired.
+    /// A message is missing from the middle of a conversation, and was neither rejected nor
+    /// expired.
     #[error(
-        "gap: {device} did not receive {message}, but messages before and after it in the same conversation"
+        "gap: {device} did not receive {message}, but received earlier and later messages in the same conversation"
     )]
     Gap {
         /// The missing message.
         message: MessageKey,
-        /// The device without it.
+        /// The device that missed it.
         device: Device,
     },
-    /// One id got two different final answers.
-    #[error("two answers: {message} was answered with {first}, then with {then}")]
+    /// One id received two different final responses.
+    #[error("conflicting responses: {message} got {first}, then {then}")]
     ConflictingResponses {
         /// The message.
         message: MessageKey,
-        /// The first answer.
+        /// The first response.
         first: String,
-        /// The second answer.
+        /// The second response.
         then: String,
     },
-    /// An error code that does not fit the events, or has the wrong retryable flag.
+    /// An error code is inconsistent with the history or has the wrong retryable flag.
     #[error("wrong error: {message} was rejected with {code}, but {why}")]
     WrongError {
         /// The message.
@@ -168,36 +172,36 @@ pub enum Violation {
         /// Why the code is wrong.
         why: &'static str,
     },
-    /// A tick without an event that justifies it.
-    #[error("tick without cause: {client:?} was told that {message} is {tick:?}")]
+    /// A receipt that no earlier event justifies.
+    #[error("unexpected receipt: {client:?} was notified that {message} is {tick:?}")]
     ReceiptWithoutCause {
         /// The message.
         message: MessageKey,
-        /// The tick.
+        /// The reported status.
         tick: DeliveryStatus,
-        /// The client that received the tick.
+        /// The client that received the receipt.
         client: ClientId,
     },
-    /// The sender waited and did not get the tick.
-    #[error("tick missing: {message} is {tick:?}, but {client:?} was not told")]
+    /// The sender waited for a receipt that never arrived.
+    #[error("missing receipt: {message} is {tick:?}, but {client:?} was not notified")]
     ReceiptMissing {
         /// The message.
         message: MessageKey,
-        /// The missing tick.
+        /// The expected status.
         tick: DeliveryStatus,
         /// The client that waited.
         client: ClientId,
     },
-    /// A tick reported less progress than an earlier one.
-    #[error("tick went back: {client:?} was told that {message} is {first:?}, then {then:?}")]
+    /// A receipt reported an earlier status than a previous receipt.
+    #[error("status regressed: {client:?} was notified that {message} is {first:?}, then {then:?}")]
     StatusRegressed {
         /// The message.
         message: MessageKey,
-        /// The earlier tick.
+        /// The status reported first.
         first: DeliveryStatus,
-        /// The later tick.
+        /// The status reported later.
         then: DeliveryStatus,
-        /// The client that received the ticks.
+        /// The client that received the receipts.
         client: ClientId,
     },
 }
@@ -207,12 +211,12 @@ pub enum Violation {
 pub enum Subject<'a> {
     /// A message.
     Message(&'a MessageKey),
-    /// A place in the queue, as a device received it.
+    /// A queue entry, as received by a device.
     Entry(&'a Device, MessageRef),
 }
 
 impl Violation {
-    /// The subject, to find the related events in the history.
+    /// Returns the subject, for finding related events in the history.
     #[must_use]
     pub fn subject(&self) -> Subject<'_> {
         match self {
@@ -238,7 +242,7 @@ impl Violation {
     }
 }
 
-/// All violations in a history.
+/// Returns all violations in a history.
 #[must_use]
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let index = HistoryIndex::build(history);

@@ -1,4 +1,5 @@
-//! Checks order and gaps: of entries within a queue, and of one client's messages within a conversation.
+//! Checks for reordering and gaps, both among the entries of a queue and among one client's
+//! messages in a conversation.
 
 use std::collections::BTreeMap;
 
@@ -32,11 +33,12 @@ pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
     violations
 }
 
-/// Checks that the sequence numbers that one client receives rise by one.
+/// Checks that a client receives consecutive sequence numbers.
 ///
-/// Two gaps are allowed: ranges that the client was told are skipped, and entries that an earlier client of the device
-/// acknowledged, perhaps not yet committed. Without a cursor, a client must start at most one entry after the furthest
-/// acknowledgement that the device has requested: other entries must be delivered again.
+/// Two kinds of gap are allowed: ranges reported to the client as skipped, and entries acked by an
+/// earlier client of the device, even if the ack is not yet committed. A client without a cursor
+/// must start no later than one entry past the device's highest requested ack, because all other
+/// entries must be redelivered.
 fn check_queue(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut last = client.cursor;
@@ -72,7 +74,7 @@ fn check_queue(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Ve
 
 fn check_successor(device: &Device, first: MessageRef, then: MessageRef) -> Option<Violation> {
     let device = device.clone();
-    // The same place twice is a duplicate, which `delivery` reports.
+    // Equal refs are a duplicate, which `delivery` reports.
     if then < first {
         return Some(Violation::QueueOutOfOrder {
             device,
@@ -88,7 +90,7 @@ fn check_successor(device: &Device, first: MessageRef, then: MessageRef) -> Opti
     })
 }
 
-/// The first place of each message, by device.
+/// Returns the first ref of each message, by device.
 fn first_refs(index: &HistoryIndex) -> BTreeMap<&Device, BTreeMap<&MessageKey, MessageRef>> {
     let mut refs: BTreeMap<&Device, BTreeMap<&MessageKey, MessageRef>> = BTreeMap::new();
     for delivery in &index.deliveries {
@@ -102,8 +104,8 @@ fn first_refs(index: &HistoryIndex) -> BTreeMap<&Device, BTreeMap<&MessageKey, M
 
 type Conversation<'a> = Vec<&'a MessageKey>;
 
-/// Messages that only this client sent, by recipient, in its order. A message that two clients sent under one id has no
-/// defined order.
+/// Returns the messages that only this client sent, grouped by recipient, in send order. A message
+/// that two clients sent with the same id has no defined order.
 fn conversations<'a>(index: &'a HistoryIndex, client: &'a Client) -> Vec<Conversation<'a>> {
     let mut conversations: BTreeMap<&str, Conversation<'_>> = BTreeMap::new();
     for key in &client.sent {
@@ -163,7 +165,7 @@ fn may_be_missing(message: &Message) -> bool {
     message.is_permanently_rejected() || message.may_have_expired(u64::MAX)
 }
 
-/// Neighbours with descending places.
+/// Finds adjacent messages whose refs are in descending order.
 fn find_inversions<'a>(
     with_refs: impl Iterator<Item = (&'a MessageKey, MessageRef)>,
 ) -> Vec<Violation> {

@@ -1,4 +1,4 @@
-//! Checks ticks: each has an earlier cause, none goes back, and none is missing.
+//! Checks receipts: each has an earlier cause, the status never regresses, and none is missing.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ fn has_cause(
     }
 }
 
-/// Whether an acknowledgement was committed before the message could expire.
+/// Whether an ack was committed before the message could expire.
 fn acked_before_expiry(
     index: &HistoryIndex,
     key: &MessageKey,
@@ -92,7 +92,8 @@ fn check_monotonic(client_id: ClientId, client: &Client) -> Vec<Violation> {
     violations
 }
 
-/// Checks that a client which waited until the end knows everything that was committed before.
+/// Checks that a client that waited for its receipts was notified of everything committed before
+/// then.
 fn check_complete(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Vec<Violation> {
     let Some(settled) = client.settled else {
         return Vec::new();

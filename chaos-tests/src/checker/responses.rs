@@ -1,9 +1,10 @@
-//! Checks answers: repeated ids get the same answer, and each rejection has a fitting code.
+//! Checks responses: a repeated id gets the same response, and each rejection has an appropriate
+//! code.
 
 use super::history_index::{HistoryIndex, Message, SendOutcome};
 use super::{MessageKey, Violation};
 
-/// Final rejections of a send: a retry does not help.
+/// Codes that reject a send permanently.
 const FINAL_CODES: [&str; 10] = [
     "NOT_FOUND",
     "QUEUE_FULL",
@@ -17,7 +18,7 @@ const FINAL_CODES: [&str; 10] = [
     "NOT_DELIVERED",
 ];
 
-/// Rejections that ask for a retry under the same id.
+/// Codes after which the client should retry with the same id.
 const RETRYABLE_CODES: [&str; 8] = [
     "OVERLOADED",
     "DISK_LOW",
@@ -53,8 +54,8 @@ fn check_idempotent(key: &MessageKey, message: &Message) -> Option<Violation> {
     })
 }
 
-/// `POSITION_TAKEN` refers to an earlier final answer that the server no longer has. `NOT_FOUND` holds only until the
-/// recipient has an account.
+/// `POSITION_TAKEN` refers to an earlier final response that the server no longer has. `NOT_FOUND`
+/// applies only until the recipient has an account.
 fn is_final(response: &SendOutcome) -> bool {
     match response {
         SendOutcome::Accepted(_) => true,
@@ -98,20 +99,20 @@ fn wrong_code_reason(
 ) -> Option<&'static str> {
     if FINAL_CODES.contains(&code) {
         if retryable {
-            return Some("this code is final and was marked retryable");
+            return Some("this code is final and was flagged as retryable");
         }
     } else if RETRYABLE_CODES.contains(&code) {
         if !retryable {
-            return Some("this code is retryable and was marked final");
+            return Some("this code is retryable and was flagged as final");
         }
     } else {
-        return Some("a working server never rejects a send with this code");
+        return Some("a correct server never rejects a send with this code");
     }
     match code {
         "NOT_FOUND" if recipient_existed(index, key, message) => Some("the recipient existed"),
-        // The server remembers ids for longer than any history lasts.
+        // The server retains dedup entries for longer than any history lasts.
         "ID_TOO_OLD" | "POSITION_TAKEN" => {
-            Some("the server must remember ids and answers for days")
+            Some("the server must retain ids and responses for days")
         }
         _ => None,
     }

@@ -1,4 +1,5 @@
-//! Hand-made histories: one without violations, and for each violation one that contains only that violation.
+//! Handwritten histories: a valid one, and one for each violation that contains only that
+//! violation.
 
 use super::*;
 use crate::history::{Digest, Event};
@@ -6,7 +7,7 @@ use crate::history::{Digest, Event};
 const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";
 
-/// Ann sends to Bob as client 1. Bob's devices 1 and 2 listen as clients 2 and 3.
+/// Ann sends to Bob as client 1. Bob's devices 1 and 2 receive as clients 2 and 3.
 #[derive(Clone)]
 struct HistoryBuilder {
     events: Vec<(u64, Event)>,
@@ -164,7 +165,7 @@ impl HistoryBuilder {
         })
     }
 
-    /// Both of Bob's devices have received everything, and Ann has waited for her ticks.
+    /// Records that both of Bob's devices are drained and that Ann has waited for her receipts.
     fn finish(&mut self) -> &mut Self {
         for device in [device(BOB, 1), device(BOB, 2)] {
             self.add(Event::Drained { device });
@@ -185,7 +186,7 @@ impl HistoryBuilder {
     }
 }
 
-/// One message that is sent, accepted and delivered to both devices.
+/// Returns a history in which one message is sent, accepted and delivered to both devices.
 fn one_delivered_message() -> HistoryBuilder {
     let mut history = HistoryBuilder::new();
     history.send(&["a"]).accepted("a", 1);
@@ -193,8 +194,9 @@ fn one_delivered_message() -> HistoryBuilder {
     history
 }
 
-/// Goal: no false alarm. Method: everything that a correct run may contain, once: retries, a rejection and an expiry inside a
-/// conversation, a client that starts again without a cursor, all ticks.
+/// There are no false positives. The history contains everything that a correct run may: retries, a
+/// rejection and an expiry within a conversation, a client that restarts without a cursor, and
+/// every kind of receipt.
 #[test]
 fn valid_history_passes() {
     let mut history = HistoryBuilder::new();
@@ -225,7 +227,7 @@ fn valid_history_passes() {
     assert_eq!(history.check(), []);
 }
 
-/// Goal: a client that starts with a cursor acknowledges up to it. Method: a tick that only this cursor can have caused.
+/// Starting with a cursor acks everything up to it. Only that cursor can justify the receipt here.
 #[test]
 fn initial_cursor_justifies_receipts() {
     let mut history = one_delivered_message();
@@ -234,8 +236,8 @@ fn initial_cursor_justifies_receipts() {
     assert_eq!(history.check(), []);
 }
 
-/// Goal: what the history leaves open is no violation. Method: a missing answer; devices that are not drained, added too
-/// late, or removed.
+/// Indeterminate outcomes are not violations: a missing response, or devices that are not drained,
+/// were added too late, or were removed.
 #[test]
 fn indeterminate_outcomes_are_not_violations() {
     let mut history = HistoryBuilder::new();
@@ -254,7 +256,7 @@ fn indeterminate_outcomes_are_not_violations() {
     assert_eq!(history.check(), []);
 }
 
-/// Goal and method: a message is accepted, and neither device receives it.
+/// A message is accepted, but neither device receives it.
 #[test]
 fn detects_lost_message() {
     let mut history = HistoryBuilder::new();
@@ -266,7 +268,7 @@ fn detects_lost_message() {
     assert_eq!(history.check(), [lost(1), lost(2)]);
 }
 
-/// Goal and method: a message is lost before its time to live ends.
+/// A message is lost before its TTL elapses.
 #[test]
 fn detects_message_lost_before_expiry() {
     let mut history = HistoryBuilder::new();
@@ -277,7 +279,7 @@ fn detects_message_lost_before_expiry() {
     assert_eq!(history.check().len(), 2);
 }
 
-/// Goal and method: the first device acknowledges a message, and the second device never receives it.
+/// The first device acks a message, and the second device never receives it.
 #[test]
 fn detects_message_removed_before_all_devices_received_it() {
     let mut history = HistoryBuilder::new();
@@ -291,7 +293,7 @@ fn detects_message_removed_before_all_devices_received_it() {
     assert_eq!(history.check(), [early]);
 }
 
-/// Goal and method: a delivery with an id that no client sent.
+/// A delivery has an id that no client sent.
 #[test]
 fn detects_fabricated_message() {
     let mut history = one_delivered_message();
@@ -303,7 +305,7 @@ fn detects_fabricated_message() {
     assert_eq!(history.check(), [fabricated]);
 }
 
-/// Goal and method: a delivery with the right id and a different body.
+/// A delivery has the right id but a different body.
 #[test]
 fn detects_changed_body() {
     let mut history = HistoryBuilder::new();
@@ -319,7 +321,7 @@ fn detects_changed_body() {
     assert_eq!(history.check(), [changed]);
 }
 
-/// Goal and method: a message is delivered after a final rejection.
+/// A message is delivered after a final rejection.
 #[test]
 fn detects_delivery_after_rejection() {
     let mut history = HistoryBuilder::new();
@@ -332,8 +334,8 @@ fn detects_delivery_after_rejection() {
     assert_eq!(history.check(), [delivered]);
 }
 
-/// Goal: each kind of duplicate is found. Method: a second entry with the same message; the same entry twice to one client;
-/// an entry at or below the cursor that a client started with.
+/// Every kind of duplicate is detected: a second entry for the same message, the same entry
+/// delivered twice to one client, and an entry at or below a client's initial cursor.
 #[test]
 fn detects_duplicates() {
     let duplicated = |first, again| Violation::Duplicated {
@@ -357,9 +359,9 @@ fn detects_duplicates() {
     assert!(behind_cursor.check().contains(&duplicated(1, 1)));
 }
 
-/// Goal: an entry that is delivered after its acknowledgement was committed is found, as a deposed leader might deliver it.
-/// Method: deliver it to a client that started later without a cursor. A client that started before, and the other device,
-/// may receive it.
+/// An entry must not be redelivered after its ack was committed, as a deposed leader might do. This
+/// applies to a client that starts later without a cursor; a client that started earlier, or
+/// another device, may still receive it.
 #[test]
 fn detects_redelivery_after_committed_ack() {
     let again = ClientId(9);
@@ -400,8 +402,8 @@ fn detects_redelivery_after_committed_ack() {
     assert_eq!(after.finish().check(), [redelivered]);
 }
 
-/// Goal: a conversation out of order is found. Method: answers that give the later message the earlier place; then the
-/// deliveries alone, without answers.
+/// A reordered conversation is detected, both from responses that give the later message the
+/// earlier ref and from deliveries alone.
 #[test]
 fn detects_reordered_messages() {
     let swapped = [Violation::OutOfOrder {
@@ -421,7 +423,7 @@ fn detects_reordered_messages() {
     assert_eq!(deliveries.check(), swapped);
 }
 
-/// Goal and method: descending sequence numbers, and missing numbers without an explanation.
+/// Sequence numbers descend, or are missing without explanation.
 #[test]
 fn detects_descending_or_missing_seqs() {
     let mut back = HistoryBuilder::new();
@@ -453,9 +455,9 @@ fn detects_descending_or_missing_seqs() {
     );
 }
 
-/// Goal: a device that has lost its cursor may miss only entries that it acknowledged before. Method: an earlier client's
-/// acknowledgement of two entries is committed while the next client receives. Found by the simulation, where a cut had
-/// delayed that acknowledgement.
+/// A device that lost its cursor may miss only entries that it has already acked. An earlier
+/// client's ack of two entries commits while the next client is receiving. Found by the simulation,
+/// where a partition delayed that ack.
 #[test]
 fn entries_acked_by_earlier_client_are_not_a_gap() {
     const AGAIN: ClientId = ClientId(4);
@@ -480,8 +482,8 @@ fn entries_acked_by_earlier_client_are_not_a_gap() {
     assert_eq!(history(1), [gap]);
 }
 
-/// Goal: an entry that was delivered and then removed without an acknowledgement is found. Method: a client dies with two
-/// entries, of which it has acknowledged one or none, and the next client starts after both.
+/// An entry that was delivered and then removed without an ack is detected. A client crashes after
+/// receiving two entries and acking one or none, and the next client starts after both.
 #[test]
 fn entry_removed_without_ack_is_a_gap() {
     const AGAIN: ClientId = ClientId(4);
@@ -503,8 +505,8 @@ fn entry_removed_without_ack_is_a_gap() {
     }
 }
 
-/// Goal: a gap in a conversation is found even if the sequence numbers have no gap and no answer arrived. Method: the second
-/// of three messages is missing.
+/// A gap in a conversation is detected even if the sequence numbers are consecutive and no response
+/// arrived.
 #[test]
 fn detects_gap_in_conversation() {
     let mut history = HistoryBuilder::new();
@@ -517,7 +519,7 @@ fn detects_gap_in_conversation() {
     assert_eq!(history.check(), [gap]);
 }
 
-/// Goal and method: one id with two places; one id that is accepted and also finally rejected.
+/// One id gets two message refs, or is both accepted and permanently rejected.
 #[test]
 fn detects_conflicting_responses() {
     let conflict = |then: &str| {
@@ -537,8 +539,8 @@ fn detects_conflicting_responses() {
     assert_eq!(rejected.check(), conflict("QUEUE_FULL"));
 }
 
-/// Goal: each kind of wrong error is found. Method: a final code marked retryable and the reverse, a code that no send may
-/// get, and `NOT_FOUND` for an existing user.
+/// Every kind of wrong error is detected: a final code flagged as retryable and vice versa, a code
+/// that no send may receive, and `NOT_FOUND` for an existing user.
 #[test]
 fn detects_wrong_error_codes() {
     let cases = [
@@ -561,7 +563,8 @@ fn detects_wrong_error_codes() {
     }
 }
 
-/// Goal: each tick needs an earlier cause. Method: each kind of tick without a cause, and a cause after the tick.
+/// Every receipt needs an earlier cause. Covers each status without a cause, and a cause that
+/// follows its receipt.
 #[test]
 fn detects_unexpected_receipt() {
     let unexpected = |status| {
@@ -600,7 +603,7 @@ fn detects_unexpected_receipt() {
     assert_eq!(acked_in_time.check(), unexpected(DeliveryStatus::Expired));
 }
 
-/// Goal: differences between clocks are no violation. Method: a message that expires early, with and without `ClocksApart`.
+/// A message that expires early is a violation, unless `ClocksApart` allows for the skew.
 #[test]
 fn ttl_check_allows_for_clock_skew() {
     let expires_early = |has_skew| {
@@ -618,8 +621,8 @@ fn ttl_check_allows_for_clock_skew() {
     assert_eq!(expires_early(false).len(), 1);
 }
 
-/// Goal: a device may miss an entry that another device had, if the queue was full and the device was told. Method: the same
-/// history with and without each of these conditions.
+/// A device may miss an entry if another device acked it, the queue was full, and the device was
+/// notified. Each condition is required.
 #[test]
 fn reported_eviction_from_full_queue_is_allowed() {
     let violations = |entries: u64, is_acked: bool, is_notified: bool| {
@@ -651,7 +654,8 @@ fn reported_eviction_from_full_queue_is_allowed() {
     assert!(violations(2, true, false).contains(&early));
 }
 
-/// After a log was taken back, other entries have the same places. Found by answers alone, and by deliveries.
+/// After a log is rolled back, different entries get the same refs. This is detected from responses
+/// alone, and from deliveries.
 #[test]
 fn detects_reused_message_ref() {
     let reused = |message, first| Violation::SeqReused {
@@ -670,7 +674,7 @@ fn detects_reused_message_ref() {
     assert!(delivered.check().contains(&reused("b", "a")));
 }
 
-/// Goal and method: an acknowledgement or a read mark is committed, and the waiting sender is not told.
+/// An ack or a read mark is committed, but the waiting sender is not notified.
 #[test]
 fn detects_missing_receipt() {
     let missing = |status| {
@@ -695,7 +699,7 @@ fn detects_missing_receipt() {
     assert_eq!(expired.check(), missing(DeliveryStatus::Expired));
 }
 
-/// Goal and method: a tick from read back to delivered, and one from delivered to expired.
+/// The status goes from read back to delivered, and from delivered to expired.
 #[test]
 fn detects_status_regression() {
     let mut history = HistoryBuilder::new();

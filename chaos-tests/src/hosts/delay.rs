@@ -1,7 +1,7 @@
 //! Delays every packet to a host.
 //!
-//! Each packet gets a random delay between two bounds, so that packets overtake each other. When the thread is stopped, it
-//! releases all held packets at once.
+//! Each packet gets a random delay within a range, so packets are reordered. When the thread stops,
+//! it immediately releases all held packets.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -14,15 +14,15 @@ use nfq::{Message, Queue, Verdict};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
-/// Precision of the delays.
+/// Resolution of the delays.
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
-/// Bounds of the delay.
+/// Range of packet delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delay {
-    /// Minimum.
+    /// Minimum delay.
     pub min: Duration,
-    /// Maximum.
+    /// Maximum delay.
     pub max: Duration,
 }
 
@@ -42,7 +42,8 @@ pub(super) fn delay_packets(mut queue: Queue, delay: Delay, mut rng: StdRng, sto
                     next_id += 1;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                // The kernel dropped a packet for lack of room, as a full link does.
+                // The kernel dropped a packet because its buffer was full, as a congested link
+                // would.
                 Err(_) => break,
             }
         }
@@ -53,7 +54,7 @@ pub(super) fn delay_packets(mut queue: Queue, delay: Delay, mut rng: StdRng, sto
             due.pop();
             if let Some(mut packet) = held.remove(&id) {
                 packet.set_verdict(Verdict::Accept);
-                // An error means that the packet was dropped with its connection.
+                // An error means that the packet was dropped along with its connection.
                 let _ = queue.verdict(packet);
             }
         }

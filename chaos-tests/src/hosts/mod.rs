@@ -1,10 +1,11 @@
-//! Hosts that run the nodes, and faults on the links between them.
+//! Simulated hosts for the nodes, and network faults between them.
 //!
-//! Hosts are numbered from 1, one for each node. Host 0 runs the clients. Every host is a network namespace on one bridge,
-//! with its own address, inside a [`sandbox`], so that nothing is left behind when a run ends.
+//! Hosts are numbered from 1, one per node. Host 0 runs the clients. Each host is a network
+//! namespace with its own address on a shared bridge. All of them live in a [`sandbox`], so a run
+//! leaves nothing behind.
 //!
-//! One `nft` table per host holds the faults on its incoming packets. It is replaced as a whole. Connections are reset with
-//! `ss -K`, which sends a TCP reset to the other side.
+//! One `nft` table per host holds the faults for its incoming packets, and is always replaced as a
+//! whole. Connections are reset with `ss -K`, which sends a TCP reset to the peer.
 
 mod delay;
 mod namespace;
@@ -32,9 +33,9 @@ use roost_local::{Cluster, Config, Overrides};
 pub use snapshot_corruption::{CorruptionKind, Corruptor};
 use tokio::net::UdpSocket;
 
-/// The host of the clients.
+/// The host that runs the clients.
 pub const CLIENTS: u16 = 0;
-/// The name of a host's table of packet rules.
+/// Name of each host's `nft` table.
 const TABLE: &str = "chaos";
 
 /// The hosts of one run.
@@ -47,12 +48,12 @@ pub struct Hosts {
     sockets: Vec<UdpSocket>,
 }
 
-/// Faults on a host's incoming packets.
+/// Faults applied to a host's incoming packets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct IngressFaults {
-    /// Packets from these hosts never arrive.
+    /// Hosts whose packets are dropped.
     blocked_from: BTreeSet<u16>,
-    /// Share of packets that are lost, in percent.
+    /// Packet loss, in percent.
     loss_percent: u8,
 }
 
@@ -60,7 +61,7 @@ impl Hosts {
     /// Creates a host for each node.
     ///
     /// # Errors
-    /// Outside a cage, or when a command fails.
+    /// Fails outside a sandbox, or if a command fails.
     pub async fn create(nodes: u16) -> Result<Self> {
         namespace::create(nodes).await?;
         let sockets = (0..=nodes).map(probe::socket).collect::<Result<_>>()?;
@@ -73,7 +74,7 @@ impl Hosts {
         })
     }
 
-    /// A cluster whose nodes run on these hosts.
+    /// Configures a cluster to run its nodes on these hosts.
     #[must_use]
     pub fn configure(&self, config: Config) -> Config {
         (1..=self.nodes).fold(config, |config, k| {
@@ -86,36 +87,37 @@ impl Hosts {
         })
     }
 
-    /// Opens each node's port for administration to the clients. Faults on links have no effect on its connections.
+    /// Exposes each node's admin port on the client host. These connections are not affected by
+    /// network faults.
     ///
     /// # Errors
-    /// When a port is in use.
+    /// Fails if a port is in use.
     pub fn expose_admin_ports(&self, cluster: &Cluster) -> Result<()> {
         let mut nodes = cluster.nodes().iter();
         nodes.try_for_each(|node| relay::open(CLIENTS, node.number(), node.admin_address()))
     }
 
-    /// The same for a port of the clients that all nodes call.
+    /// Exposes a port of the client host on every node's host, also unaffected by network faults.
     ///
     /// # Errors
-    /// When the port is in use on a host.
+    /// Fails if the port is in use on any host.
     pub fn expose_to_nodes(&self, port: SocketAddr) -> Result<()> {
         (1..=self.nodes).try_for_each(|k| relay::open(k, CLIENTS, port))
     }
 
-    /// An address for clients outside the load.
+    /// Returns a source address for clients that are not part of the workload.
     #[must_use]
     pub fn external_address(&self) -> IpAddr {
         IpAddr::V4(namespace::EXTERNAL_ADDRESS)
     }
 
-    /// More addresses for such clients. For a node each is a network of its own.
+    /// Returns more such addresses. Nodes treat each one as a separate network.
     #[must_use]
     pub fn network_addresses(&self) -> Vec<IpAddr> {
         namespace::network_addresses().map(IpAddr::V4).collect()
     }
 
-    /// Number of nodes that have a host.
+    /// Returns the number of node hosts.
     #[must_use]
     pub fn nodes(&self) -> u16 {
         self.nodes
@@ -124,7 +126,7 @@ impl Hosts {
     /// Drops all packets from host `from` to host `to`.
     ///
     /// # Errors
-    /// When `nft` fails.
+    /// Fails if `nft` fails.
     pub async fn block(&mut self, from: u16, to: u16) -> Result<()> {
         self.ingress_faults
             .entry(to)
@@ -134,10 +136,10 @@ impl Hosts {
         self.apply(to).await
     }
 
-    /// Cuts all links between two groups of hosts, in both directions.
+    /// Partitions two groups of hosts from each other, in both directions.
     ///
     /// # Errors
-    /// When `nft` fails.
+    /// Fails if `nft` fails.
     pub async fn partition(&mut self, one: &[u16], other: &[u16]) -> Result<()> {
         for &a in one {
             for &b in other {
@@ -148,16 +150,16 @@ impl Hosts {
         Ok(())
     }
 
-    /// Drops a random share of the packets to host `k`.
+    /// Randomly drops a percentage of the packets to host `k`.
     ///
     /// # Errors
-    /// When `nft` fails.
+    /// Fails if `nft` fails.
     pub async fn set_packet_loss(&mut self, k: u16, percent: u8) -> Result<()> {
         self.ingress_faults.entry(k).or_default().loss_percent = percent;
         self.apply(k).await
     }
 
-    /// Replaces the packet rules of host `k` by those of its faults.
+    /// Replaces the packet rules of host `k` to match its current faults.
     async fn apply(&self, k: u16) -> Result<()> {
         let none = IngressFaults::default();
         let rules = format_rules(self.ingress_faults.get(&k).unwrap_or(&none));
@@ -166,10 +168,10 @@ impl Hosts {
             .map(drop)
     }
 
-    /// Delays every packet to host `k` by a random time, drawn from the seed.
+    /// Adds a random delay, generated from `seed`, to every packet to host `k`.
     ///
     /// # Errors
-    /// When the queue cannot be set up.
+    /// Fails if the packet queue cannot be set up.
     pub async fn delay(&mut self, k: u16, delay: Delay, seed: u64) -> Result<()> {
         let start = move || {
             Worker::start(k, CopyMode::Header, move |queue, stop| {
@@ -179,10 +181,10 @@ impl Hosts {
         self.attach_worker(k, start).await
     }
 
-    /// Damages snapshots on their way to host `k`.
+    /// Corrupts snapshots in transit to host `k`.
     ///
     /// # Errors
-    /// When the queue cannot be set up.
+    /// Fails if the packet queue cannot be set up.
     pub async fn corrupt_snapshots(&mut self, k: u16, corruptor: Arc<Corruptor>) -> Result<()> {
         let start = move || {
             Worker::start(k, CopyMode::Full, move |queue, stop| {
@@ -192,7 +194,7 @@ impl Hosts {
         self.attach_worker(k, start).await
     }
 
-    /// Starts a thread and sends it every packet to host `k`.
+    /// Starts a worker thread and routes every packet to host `k` through it.
     async fn attach_worker(
         &mut self,
         k: u16,
@@ -207,10 +209,10 @@ impl Hosts {
         run(k, &rule).await.map(drop)
     }
 
-    /// Limits the bandwidth to host `k`.
+    /// Limits the inbound bandwidth of host `k`.
     ///
     /// # Errors
-    /// When `tc` fails.
+    /// Fails if `tc` fails.
     pub async fn limit_bandwidth(&mut self, k: u16, bits_per_second: u64) -> Result<()> {
         let limit = format!("tbf rate {bits_per_second}bit burst 16kb latency 100ms");
         run(CLIENTS, &format!("tc qdisc add dev v{k} root {limit}")).await?;
@@ -218,16 +220,16 @@ impl Hosts {
         Ok(())
     }
 
-    /// Removes all faults from all links.
+    /// Heals all network faults.
     ///
     /// # Errors
-    /// When a command fails.
+    /// Fails if a command fails.
     pub async fn heal(&mut self) -> Result<()> {
         for k in std::mem::take(&mut self.ingress_faults).into_keys() {
             self.apply(k).await?;
         }
         for (k, worker) in std::mem::take(&mut self.workers) {
-            // First stop sending packets to the thread, then let it release those that it holds.
+            // Stop routing packets to the thread first, then let it release the ones that it holds.
             run(k, "iptables-nft -F INPUT").await?;
             tokio::task::spawn_blocking(move || drop(worker)).await?;
         }
@@ -237,20 +239,20 @@ impl Hosts {
         Ok(())
     }
 
-    /// Resets every connection of host `k` to other hosts, and returns their number.
+    /// Resets every connection between host `k` and other hosts. Returns the number of connections.
     ///
     /// # Errors
-    /// When `ss` fails.
+    /// Fails if `ss` fails.
     pub async fn reset_connections(&self, k: u16) -> Result<usize> {
         let killed = run(k, &format!("ss -K -H -t dst {}", namespace::NETWORK)).await?;
         Ok(killed.lines().filter(|line| line.contains("ESTAB")).count())
     }
 
-    /// Sends probe packets of `bytes` bytes from one host to another. Returns those that arrived until `patience` after the
-    /// last.
+    /// Sends probe packets of `bytes` bytes from one host to another. Returns those that arrive
+    /// within `timeout` after the last one is sent.
     ///
     /// # Errors
-    /// When they cannot be sent.
+    /// Fails if the packets cannot be sent.
     pub async fn probe(
         &self,
         from: u16,
@@ -270,7 +272,7 @@ async fn run(k: u16, args: &str) -> Result<String> {
     run_with_input(&mut command(k, &args), "").await
 }
 
-/// The table of a host. It replaces the previous table atomically.
+/// Formats the `nft` table for a host. It atomically replaces the previous table.
 fn format_rules(faults: &IngressFaults) -> String {
     let mut text = format!("table inet {TABLE}\ndelete table inet {TABLE}\n");
     text += &format!("table inet {TABLE} {{ chain input {{ type filter hook input priority 0;\n");

@@ -1,4 +1,5 @@
-//! The hosts' network namespaces, their addresses, and commands and sockets in them.
+//! Network namespaces and addresses of the hosts, and helpers to run commands and open sockets in
+//! them.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -14,32 +15,36 @@ use tokio::process::Command;
 
 use super::{CLIENTS, sandbox};
 
-/// The network of all hosts.
+/// The subnet of all hosts.
 pub(super) const NETWORK: &str = "10.77.0.0/24";
-/// The host number is the last byte of its address. The clients use addresses of the bridge.
+/// The host number is the last octet of its address. Clients use the bridge's addresses.
 const HOSTS_MAX: u16 = 100;
-/// The clients' second address, outside the load.
+/// Second address of the client host, for clients that are not part of the workload.
 pub(super) const EXTERNAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 253);
 
-/// The clients' addresses that each count as a network.
+/// Returns client addresses that each count as a separate network.
 pub(super) fn network_addresses() -> impl Iterator<Item = Ipv4Addr> {
     (201..213).map(|last| Ipv4Addr::new(10, 77, 0, last))
 }
 
-/// The address of a host.
+/// Returns the address of a host.
 pub(super) fn address(k: u16) -> Ipv4Addr {
     let last = if k == CLIENTS { 254 } else { k as u8 };
     Ipv4Addr::new(10, 77, 0, last)
 }
 
-/// Creates the bridge, with the clients' addresses, and a namespace for each node.
+/// Creates the bridge with the client addresses, and a namespace for each node.
 pub(super) async fn create(nodes: u16) -> Result<()> {
     ensure!(
         sandbox::is_inside(),
-        "network namespaces can only be created inside a cage"
+        "network namespaces can only be created inside a sandbox"
     );
-    ensure!(nodes <= HOSTS_MAX, "at most {HOSTS_MAX} hosts");
-    // The names of namespaces are files in /run, to which only root may write. This file system is private to the run.
+    ensure!(
+        nodes <= HOSTS_MAX,
+        "at most {HOSTS_MAX} hosts are supported"
+    );
+    // Named namespaces are files in /run, which only root can write to. This mount is private to
+    // the run.
     sh(
         "mount -t tmpfs tmpfs /run && mkdir /run/netns && ip link set lo up \
         && ip link add br0 type bridge && ip link set br0 up",
@@ -71,17 +76,17 @@ fn path(k: u16) -> String {
     format!("/run/netns/{}", name(k))
 }
 
-/// Moves this thread to host `k`. The process starts on the clients' host.
+/// Moves the current thread to host `k`. The process starts on the client host.
 pub(super) fn enter(k: u16) -> Result<()> {
     if k != CLIENTS {
-        let namespace = File::open(path(k)).with_context(|| format!("there is no host {k}"))?;
+        let namespace = File::open(path(k)).with_context(|| format!("host {k} does not exist"))?;
         let network = Some(LinkNameSpaceType::Network);
         move_into_link_name_space(namespace.as_fd(), network)?;
     }
     Ok(())
 }
 
-/// Opens a socket on host `k`. It stays there, whichever thread uses it.
+/// Opens a socket on host `k`. It stays on that host regardless of which thread uses it.
 pub(super) fn open_socket<T: Send + 'static>(
     k: u16,
     open: impl FnOnce() -> std::io::Result<T> + Send + 'static,
@@ -90,11 +95,11 @@ pub(super) fn open_socket<T: Send + 'static>(
         enter(k)?;
         Ok(open()?)
     });
-    let opened = opened.join().map_err(|_| anyhow!("the thread died"))?;
-    opened.with_context(|| format!("cannot open a port of host {k}"))
+    let opened = opened.join().map_err(|_| anyhow!("the thread panicked"))?;
+    opened.with_context(|| format!("failed to open a socket on host {k}"))
 }
 
-/// The words before a command that make it run on host `k`.
+/// Returns the arguments to prepend to a command so that it runs on host `k`.
 pub(super) fn command_prefix(k: u16) -> Vec<OsString> {
     match k {
         CLIENTS => Vec::new(),
@@ -102,7 +107,7 @@ pub(super) fn command_prefix(k: u16) -> Vec<OsString> {
     }
 }
 
-/// A command on host `k`.
+/// Builds a command that runs on host `k`.
 pub(super) fn command(k: u16, args: &[&str]) -> Command {
     let mut argv = command_prefix(k);
     argv.extend(args.iter().map(OsString::from));
@@ -115,7 +120,7 @@ async fn sh(script: &str) -> Result<String> {
     run_with_input(Command::new("sh").args(["-c", script]), "").await
 }
 
-/// Runs a command with `input` on its standard input and returns its standard output.
+/// Runs a command with `input` on its stdin and returns its stdout.
 pub(super) async fn run_with_input(command: &mut Command, input: &str) -> Result<String> {
     let command_line = format!("{:?}", command.as_std());
     let mut child = command
@@ -124,7 +129,7 @@ pub(super) async fn run_with_input(command: &mut Command, input: &str) -> Result
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .with_context(|| format!("cannot start {command_line}"))?;
+        .with_context(|| format!("failed to start {command_line}"))?;
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes()).await?;
     }

@@ -1,4 +1,4 @@
-//! The kernel's packet queue of a host: a thread of this process receives each packet and gives it back with a verdict.
+//! A host's NFQUEUE: a thread in this process receives each packet and returns it with a verdict.
 
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, mpsc};
@@ -9,22 +9,23 @@ use nfq::Queue;
 
 use super::namespace;
 
-/// Queue number for the next thread. A number is never used twice: a node that starts meanwhile inherits the socket, so the
-/// kernel keeps the number in use.
+/// Queue number for the next thread. Numbers are never reused: a node started in the meantime
+/// inherits the socket, so the kernel keeps the number bound.
 static NEXT_NUMBER: AtomicU16 = AtomicU16::new(1);
-/// Maximum number of packets in the kernel's queue. Further packets are dropped, as by a router with a full queue.
+/// Maximum number of packets in the kernel's queue. Further packets are dropped, as in a congested
+/// router.
 const QUEUED_PACKETS_MAX: u32 = 100_000;
 
-/// The part of a packet that the thread gets.
+/// The part of each packet that is copied to the thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CopyMode {
-    /// Only the first bytes. Several packets of a connection may be merged.
+    /// Only the first bytes. Packets of a connection may be coalesced.
     Header,
     /// All bytes, one packet at a time, with valid checksums.
     Full,
 }
 
-/// The thread that handles the packets to one host. It ends when this is dropped.
+/// The thread that handles packets to one host. It stops on drop.
 #[derive(Debug)]
 pub(super) struct Worker {
     number: u16,
@@ -46,7 +47,8 @@ impl Worker {
         let thread = thread::spawn(move || {
             let opened = open(k, mode, number);
             let queue = opened.map_err(|error| {
-                // The receiver is gone only if the caller is, and then the error does not matter.
+                // The receiver is dropped only if the caller is gone, in which case the error is
+                // irrelevant.
                 let _ = ready_tx.send(Err(error));
             });
             if let Ok(queue) = queue {
@@ -55,7 +57,7 @@ impl Worker {
             }
         });
         let started = ready_rx.recv();
-        started.map_err(|_| anyhow!("the thread of the packet queue died"))??;
+        started.map_err(|_| anyhow!("the packet queue thread panicked"))??;
         Ok(Self {
             number,
             stop,
@@ -63,7 +65,7 @@ impl Worker {
         })
     }
 
-    /// The queue number, for packet rules.
+    /// Returns the queue number, for use in packet rules.
     pub(super) fn number(&self) -> u16 {
         self.number
     }
@@ -84,8 +86,10 @@ fn open(k: u16, mode: CopyMode, number: u16) -> Result<Queue> {
         CopyMode::Header => (32, true),
         CopyMode::Full => (u16::MAX, false),
     };
-    let mut queue = Queue::open().context("cannot open the packet queue")?;
-    queue.bind(number).context("cannot bind the packet queue")?;
+    let mut queue = Queue::open().context("failed to open the packet queue")?;
+    queue
+        .bind(number)
+        .context("failed to bind the packet queue")?;
     queue.set_queue_max_len(number, QUEUED_PACKETS_MAX)?;
     queue.set_copy_range(number, copied_bytes)?;
     queue.set_recv_gso(number, use_gso)?;

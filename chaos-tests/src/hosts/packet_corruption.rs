@@ -1,4 +1,5 @@
-//! Changes packets and corrects their checksums, so that no layer below the node detects it, or drops packets.
+//! Drops packets, or modifies them and fixes their checksums so that no layer below the node
+//! detects the change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ const TCP: u8 = 6;
 const CHECKSUM_OFFSET: usize = 16;
 const SYN: u8 = 2;
 
-/// Passes all packets and damages those of snapshots, until `stop` is set.
+/// Forwards all packets and corrupts those that carry snapshots, until `stop` is set.
 pub(super) fn corrupt_snapshots(mut queue: Queue, corruptor: Arc<Corruptor>, stop: &AtomicBool) {
     let mut connections: BTreeMap<[u8; 8], StreamState> = BTreeMap::new();
     while !stop.load(Ordering::SeqCst) {
@@ -30,7 +31,7 @@ pub(super) fn corrupt_snapshots(mut queue: Queue, corruptor: Arc<Corruptor>, sto
                 Some(Corrupted::Dropped) => Verdict::Drop,
                 _ => Verdict::Accept,
             });
-            // An error means that the packet was dropped with its connection.
+            // An error means that the packet was dropped along with its connection.
             let _ = queue.verdict(packet);
         }
         thread::sleep(POLL_INTERVAL);
@@ -57,7 +58,7 @@ fn process_packet(
     outcome
 }
 
-/// Offsets of a TCP segment in its packet.
+/// Offsets of a TCP segment within its packet.
 struct Segment {
     /// Source address and both ports.
     connection: [u8; 8],
@@ -89,7 +90,8 @@ impl Segment {
     }
 }
 
-/// Corrects a segment's checksum after the lowest bit of the byte at `at` was flipped (RFC 1624).
+/// Updates a segment's checksum after the lowest bit of the byte at `offset` was flipped (RFC
+/// 1624).
 fn fix_checksum(segment: &mut [u8], offset: usize) {
     let word = |segment: &[u8], offset: usize| {
         let low = segment.get(offset + 1).copied().unwrap_or(0);
@@ -107,7 +109,8 @@ fn fix_checksum(segment: &mut [u8], offset: usize) {
 mod tests {
     use super::*;
 
-    /// The one's complement sum over the segment. The pseudo-header is left out because it does not change.
+    /// Returns the one's complement sum of the segment. Omits the pseudo-header, which does not
+    /// change.
     fn sum(segment: &[u8]) -> u32 {
         let words = segment
             .chunks(2)

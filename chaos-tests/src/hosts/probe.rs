@@ -1,7 +1,7 @@
-//! Probe packets measure which packets arrive on a link, after what time, and in which order.
+//! Probe packets that measure loss, latency and reordering on a link.
 //!
-//! Each packet carries its number and the time of sending. Both ends are in this process and share its clock. A receiving
-//! host can have only one probe at a time.
+//! Each packet carries its number and send time. Both ends are in this process and share its clock.
+//! A host can receive only one probe at a time.
 
 use std::net::{SocketAddrV4, UdpSocket as StdUdpSocket};
 use std::time::Duration;
@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::namespace;
 
-/// Minimum size of a packet: mark, number, time.
+/// Minimum packet size: nonce, number and timestamp.
 pub const PACKET_BYTES: usize = 24;
 const PACKET_BYTES_MAX: usize = 1400;
 const PORT: u16 = 9;
-/// Packets sent without a pause. Low enough for the socket's buffer.
+/// Number of packets sent back to back. Small enough to fit in the socket buffer.
 const BURST_PACKETS: u64 = 50;
 const BURST_DELAY: Duration = Duration::from_millis(1);
 
@@ -25,7 +25,7 @@ const BURST_DELAY: Duration = Duration::from_millis(1);
 pub struct ProbeResult {
     /// Number of packets sent.
     pub sent: usize,
-    /// Number and transit time of each packet that arrived.
+    /// Number and latency of each packet that arrived.
     pub packets: Vec<(u64, Duration)>,
 }
 
@@ -42,25 +42,25 @@ impl ProbeResult {
         self.packets.len() == self.sent
     }
 
-    /// Share of packets that did not arrive, in percent.
+    /// Returns the packet loss in percent.
     #[must_use]
     pub fn lost_percent(&self) -> f64 {
         100.0 * (self.sent - self.packets.len()) as f64 / self.sent.max(1) as f64
     }
 
-    /// Shortest transit time.
+    /// Returns the lowest latency.
     #[must_use]
     pub fn min_latency(&self) -> Option<Duration> {
         self.packets.iter().map(|(_, latency)| *latency).min()
     }
 
-    /// Longest transit time.
+    /// Returns the highest latency.
     #[must_use]
     pub fn max_latency(&self) -> Option<Duration> {
         self.packets.iter().map(|(_, latency)| *latency).max()
     }
 
-    /// Number of packets that arrived after a packet that was sent later.
+    /// Returns the number of packets that arrived after one that was sent later.
     #[must_use]
     pub fn reordered_count(&self) -> usize {
         let mut latest = 0;
@@ -81,11 +81,11 @@ pub(super) fn socket(k: u16) -> Result<UdpSocket> {
     Ok(UdpSocket::from_std(socket)?)
 }
 
-/// Sends `packets` packets of `bytes` bytes from one socket to the other. Waits until all have arrived, at most until
-/// `patience` after the last was sent.
+/// Sends `packets` packets of `bytes` bytes from one socket to the other. Waits for all of them to
+/// arrive, up to `timeout` after the last one is sent.
 ///
 /// # Errors
-/// When a packet cannot be sent.
+/// Fails if a packet cannot be sent.
 pub async fn send(
     from: &UdpSocket,
     to: &UdpSocket,
@@ -95,11 +95,11 @@ pub async fn send(
 ) -> Result<ProbeResult> {
     validate_size(bytes)?;
     let start = Instant::now();
-    // A random mark, so that late packets of an earlier probe are ignored.
+    // A random nonce, so that late packets from an earlier probe are ignored.
     let nonce = rand::random::<u64>();
     let target = to
         .local_addr()
-        .context("cannot get the address of the probe's socket")?;
+        .context("failed to get the address of the probe socket")?;
     let mut buffer = [0; PACKET_BYTES_MAX];
     while to.try_recv(&mut buffer).is_ok() {}
     let mut result = ProbeResult {
@@ -110,7 +110,7 @@ pub async fn send(
         let packet = encode_packet(nonce, number, start, bytes);
         from.send_to(&packet, target)
             .await
-            .context("cannot send a probe")?;
+            .context("failed to send a probe")?;
         if number % BURST_PACKETS == BURST_PACKETS - 1 {
             sleep(BURST_DELAY).await;
         }
@@ -122,7 +122,7 @@ pub async fn send(
     while !result.all_received() {
         match timeout_at(deadline, to.recv(&mut buffer)).await {
             Ok(received) => {
-                if received.context("cannot receive a probe")? == bytes {
+                if received.context("failed to receive a probe")? == bytes {
                     record_arrival(&mut result, &buffer, nonce, start);
                 }
             }
@@ -135,7 +135,7 @@ pub async fn send(
 fn validate_size(bytes: usize) -> Result<()> {
     ensure!(
         (PACKET_BYTES..=PACKET_BYTES_MAX).contains(&bytes),
-        "a probe packet has {PACKET_BYTES} to {PACKET_BYTES_MAX} bytes"
+        "a probe packet must be {PACKET_BYTES} to {PACKET_BYTES_MAX} bytes"
     );
     Ok(())
 }

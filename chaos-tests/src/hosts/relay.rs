@@ -1,4 +1,4 @@
-//! Ports of one host's loopback address that are also open on another host. Faults on the network have no effect on them.
+//! Forwards a loopback port from one host to another, bypassing network faults.
 
 use std::net::{SocketAddr, TcpListener as StdTcpListener};
 use std::thread;
@@ -10,11 +10,12 @@ use tokio::runtime::Builder;
 
 use super::namespace::{enter, open_socket};
 
-/// Opens `port` on host `from`, and relays its connections to the same address on host `to`, until the process ends.
+/// Listens on `port` on host `from` and relays connections to the same address on host `to`, until
+/// the process exits.
 pub(super) fn open(from: u16, to: u16, port: SocketAddr) -> Result<()> {
     let listener = open_socket(from, move || StdTcpListener::bind(port))?;
     listener.set_nonblocking(true)?;
-    // Connections belong to the host on which they are made, so they need a thread there.
+    // A connection belongs to the host on which it is opened, so this needs a thread on that host.
     thread::spawn(move || -> Result<()> {
         enter(to)?;
         let runtime = Builder::new_current_thread().enable_io().build()?;
@@ -28,7 +29,7 @@ async fn relay(listener: StdTcpListener, port: SocketAddr) -> Result<()> {
     loop {
         let (mut inbound, _) = listener.accept().await?;
         tokio::spawn(async move {
-            // If no process listens there, the connection is closed, and its client tries again.
+            // If nothing is listening, the connection is closed and the client retries.
             if let Ok(mut outbound) = TcpStream::connect(port).await {
                 let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
             }

@@ -1,8 +1,9 @@
-//! Private mount, network and process namespaces for one run.
+//! Private mount, network and PID namespaces for one run.
 //!
-//! The kernel removes interfaces, mounts and processes in them when their first process ends, so a failed or killed run
-//! leaves nothing behind. The program starts itself again inside, and the outer process only waits. The machine's own
-//! network is never changed. A user without root gets a user namespace, too, in which this is allowed.
+//! The kernel removes their interfaces, mounts and processes when the first process exits, so a
+//! failed or killed run leaves nothing behind. The binary re-executes itself inside the sandbox,
+//! and the parent only waits. The machine's own network is never modified. Without root, a user
+//! namespace provides the necessary privileges.
 
 use std::ffi::OsString;
 use std::io::Read as _;
@@ -13,22 +14,23 @@ use std::{env, fs, thread};
 use anyhow::{Context as _, Result};
 
 const INSIDE_VARIABLE: &str = "ROOST_CHAOS_INSIDE";
-/// Exit code when the outer process has ended.
+/// Exit code used when the parent process has exited.
 const ORPHANED_EXIT_CODE: i32 = 130;
 
-/// Whether this process is already inside.
+/// Whether this process runs inside the sandbox.
 #[must_use]
 pub fn is_inside() -> bool {
     env::var_os(INSIDE_VARIABLE).is_some() && std::process::id() == 1
 }
 
-/// Parent directory of control groups for memory.
+/// Returns the parent directory of the memory cgroups.
 #[must_use]
 pub fn memory_cgroup_root() -> PathBuf {
     PathBuf::from("/sys/fs/cgroup/memory")
 }
 
-/// Name of this run's control group. No namespace removes control groups, so the outer process removes it.
+/// Returns the name of this run's cgroup. Cgroups outlive namespaces, so the parent process removes
+/// it.
 #[must_use]
 pub fn cgroup_name() -> String {
     let parent_pid = env::var(INSIDE_VARIABLE).unwrap_or_default();
@@ -41,12 +43,12 @@ pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Runs this program again with `arguments` inside new namespaces. Returns whether it succeeded.
+/// Re-executes this binary with `args` in new namespaces. Returns whether it succeeded.
 ///
 /// # Errors
-/// When the namespaces cannot be created.
+/// Fails if the namespaces cannot be created.
 pub fn enter(args: &[OsString]) -> Result<bool> {
-    let executable = env::current_exe().context("cannot find the path of this program")?;
+    let executable = env::current_exe().context("failed to find the current executable")?;
     let parent_pid = std::process::id().to_string();
     let mut unshare = Command::new("unshare");
     if !is_root() {
@@ -58,19 +60,19 @@ pub fn enter(args: &[OsString]) -> Result<bool> {
         .arg(executable)
         .args(args)
         .env(INSIDE_VARIABLE, &parent_pid)
-        // Open until this process ends. The inner process then reads the end of its input and exits.
+        // Stays open until this process exits. The child then reads EOF and exits too.
         .stdin(Stdio::piped())
         .spawn()
-        .context("cannot start unshare (Debian's package util-linux)")?;
+        .context("failed to start unshare (Debian package util-linux)")?;
     let stdin = child.stdin.take();
     let status = child.wait()?;
     drop(stdin);
-    // The group exists only if the run died while a memory limit was active.
+    // The cgroup exists only if the run crashed while a memory limit was active.
     let _ = fs::remove_dir(memory_cgroup_root().join(format!("roost-chaos-{parent_pid}")));
     Ok(status.success())
 }
 
-/// Ends this process, and with it everything in its namespaces, when the outer process has ended.
+/// Exits this process, and with it everything in its namespaces, when the parent exits.
 pub fn exit_with_parent() {
     thread::spawn(|| {
         let mut buffer = [0; 64];

@@ -1,33 +1,36 @@
-//! Damage to snapshots in transit between nodes: flipped bits under valid network checksums, or a connection that stops in
-//! the middle of a snapshot.
+//! Corrupts snapshots in transit between nodes: flips bits while keeping network checksums valid,
+//! or stalls the connection in the middle of a snapshot.
 //!
-//! Snapshots have their own connection, which is recognized by its first request. All packets pass through [`Seen`]. It
-//! decrypts that request, then damages pieces that are large enough to hold rows, up to the number in [`Harms`].
+//! Snapshots use a dedicated connection, which is identified by its first request. All packets pass
+//! through [`StreamState`], which decrypts that request and then corrupts chunks that are large
+//! enough to contain rows, up to the limit in [`Corruptor`].
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::peer_capture::{Decryptor, KeyLog, Side, client_random};
 
-/// The path `/roost.peer.v1.Peer/Bulk` in HPACK's Huffman code, as a node sends it at the start of an HTTP/2 connection.
+/// The path `/roost.peer.v1.Peer/Bulk` in HPACK Huffman coding, as a node sends it at the start of
+/// an HTTP/2 connection.
 const BULK_PATH: &[u8] = &[
     0x62, 0xc3, 0x9d, 0x09, 0x5e, 0xb2, 0x96, 0xc5, 0xfb, 0x85, 0x7d, 0x65, 0x2d, 0x8c, 0x5d, 0xb6,
     0x8e, 0xbf,
 ];
-/// Smaller pieces may hold other data than rows.
+/// Smaller chunks may contain data other than rows.
 const CHUNK_BYTES_MIN: usize = 1_000;
-/// The first request is searched in this many bytes of a connection. The handshake comes before it.
+/// Number of leading bytes of a connection to search for the first request, which follows the
+/// handshake.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 
-/// The kind of damage.
+/// The kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CorruptionKind {
-    /// Flips the lowest bit of the byte in the middle of a piece.
+    /// Flips the lowest bit of a chunk's middle byte.
     BitFlip,
     /// Drops the rest of the connection.
     Truncate,
 }
 
-/// The kind of damage, how many more times to do it, and how many times it was done.
+/// Applies one kind of corruption a limited number of times, and counts them.
 #[derive(Debug)]
 pub struct Corruptor {
     kind: CorruptionKind,
@@ -36,17 +39,18 @@ pub struct Corruptor {
     applied: AtomicUsize,
 }
 
-/// The result for a damaged piece.
+/// The result of corrupting a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Corrupted {
-    /// The byte at this position has a flipped bit.
+    /// A bit was flipped in the byte at this offset.
     FlippedAt(usize),
-    /// The piece and everything after it must be dropped.
+    /// The chunk and everything after it must be dropped.
     Dropped,
 }
 
 impl Corruptor {
-    /// Damage that is done `left` times. `keys` are those of the connections between the nodes.
+    /// Creates a corruptor that acts `remaining` times. `keys` holds the TLS keys of the peer
+    /// connections.
     #[must_use]
     pub fn new(kind: CorruptionKind, remaining: usize, keys: KeyLog) -> Self {
         Self {
@@ -57,7 +61,7 @@ impl Corruptor {
         }
     }
 
-    /// How many times it was done.
+    /// Returns the number of corruptions applied so far.
     pub fn applied(&self) -> usize {
         self.applied.load(Ordering::SeqCst)
     }
@@ -77,19 +81,19 @@ impl Corruptor {
 pub(super) struct StreamState {
     head: Vec<u8>,
     is_bulk: bool,
-    /// The whole head holds no request for snapshots.
+    /// Whether the head is complete and contains no snapshot request.
     is_other: bool,
     is_truncated: bool,
 }
 
 impl StreamState {
-    /// Keeps the beginning of a connection, which shows later whether it is for snapshots.
+    /// Captures the first bytes of a connection, which later show whether it carries snapshots.
     fn capture_head(&mut self, chunk: &[u8]) {
         let capacity = HEAD_BYTES_MAX - self.head.len();
         self.head.extend(&chunk[..chunk.len().min(capacity)]);
     }
 
-    /// Damages the data if it belongs to a snapshot.
+    /// Corrupts the chunk if it belongs to a snapshot.
     pub(super) fn process(&mut self, chunk: &mut [u8], corruptor: &Corruptor) -> Option<Corrupted> {
         if self.is_truncated {
             return Some(Corrupted::Dropped);
@@ -115,7 +119,7 @@ impl StreamState {
 }
 
 impl StreamState {
-    /// Whether the connection's first request is that for snapshots.
+    /// Whether the connection's first request is the snapshot request.
     fn is_bulk(&mut self, keys: &KeyLog) -> bool {
         if !self.is_bulk && !self.is_other {
             let head = client_random(&self.head).map(|random| {
@@ -140,8 +144,8 @@ mod tests {
 
     use super::*;
 
-    /// Goal: only the request for snapshots is recognized. Method: real clients open each kind of connection to a listener that
-    /// only records what they send.
+    /// Only the snapshot request is recognized. Real clients open each kind of connection to a
+    /// listener that just records what they send.
     #[tokio::test]
     async fn identifies_snapshot_connection_by_first_request() {
         use roost_proto::peer::peer_client::PeerClient;

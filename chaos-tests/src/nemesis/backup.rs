@@ -1,7 +1,9 @@
-//! A backup under load, during which a leader is killed. It is restored as a second cluster, which grows to three and five nodes.
+//! Takes a backup under load while a leader is killed, then restores it as a second cluster that
+//! grows to three and five nodes.
 //!
-//! The load cannot move there, because the messages since the backup would count as lost. So this fault has users of its own, whose
-//! devices stay offline until they receive from the second cluster.
+//! The workload cannot move to that cluster, because messages sent after the backup would count as
+//! lost. This fault therefore has its own users, whose devices stay offline until they receive from
+//! the second cluster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,33 +21,34 @@ use crate::backups::Backups;
 use crate::cli;
 use crate::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
 
-/// With this rate, and so many bytes in a queue, the states take seconds to copy.
+/// At this rate, and with the ballast in a queue, copying the snapshots takes several seconds.
 const SLOW_RATE: &str = "[raft]\nsnapshot_bytes_per_second = 1048576\n";
-/// The default rate. A reload rejects a file that merely omits the setting.
+/// The default rate, set explicitly because a reload rejects a file that just omits the setting.
 const DEFAULT_RATE: &str = "[raft]\nsnapshot_bytes_per_second = 33554432\n";
 const BALLAST_MESSAGES: usize = 64;
 const BALLAST_BYTES: usize = 60_000;
-/// The number of readers in the group: enough to be in several shards.
+/// Number of readers in the group, enough to span several shards.
 const READERS: u32 = 4;
 const FILE_BYTES: usize = 600_000;
-/// Pause between two messages to one recipient.
+/// Delay between messages to one recipient.
 const SEND_INTERVAL: Duration = Duration::from_millis(10);
-/// By so much the time of a shard may differ from this host's clock.
+/// Maximum skew between shard time and this host's clock.
 const CLOCK_SKEW_MS: u64 = 100;
-/// What the last message to each recipient says. It is sent to the restored cluster.
+/// Body of the last message to each recipient, which is sent to the restored cluster.
 const END_MARKER: &str = "end";
 
-/// A backup and its restoration.
+/// A backup followed by a restore.
 #[derive(Default)]
 pub struct BackupRestore {
     backup: Option<CompletedBackup>,
 }
 
-/// A backup, and what must be in it.
+/// A backup and its expected contents.
 struct CompletedBackup {
     backups: Backups,
     participants: Participants,
-    /// For each reader and for the group: how many messages were accepted before the backup's time.
+    /// Number of messages accepted before the backup's timestamp, for each reader and for the
+    /// group.
     expected_counts: BTreeMap<String, usize>,
 }
 
@@ -99,7 +102,8 @@ impl Participants {
             .chain([&self.group])
     }
 
-    /// Sends 0, 1, 2 and so on to each recipient until `stop` is set. Returns when each message was accepted.
+    /// Sends 0, 1, 2, ... to each recipient until `stop` is set. Returns the time at which each
+    /// message was accepted.
     async fn send_until_stopped(
         &self,
         servers: &Servers,
@@ -138,7 +142,8 @@ fn set_settings(ctx: &mut FaultContext, toml: &str) -> Result<()> {
     Ok(())
 }
 
-/// Writes a backup, and kills the leader of a shard soon after the cut. Returns what the command has printed.
+/// Takes a backup and kills a shard leader shortly after the backup snapshot. Returns the command's
+/// output.
 async fn back_up_with_leader_kill(ctx: &mut FaultContext, backups: &Backups) -> Result<String> {
     let kill = async {
         let nodes = ctx.cluster.local.nodes();
@@ -153,7 +158,7 @@ async fn back_up_with_leader_kill(ctx: &mut FaultContext, backups: &Backups) -> 
                 .sum::<usize>()
         };
         let before = backup_count();
-        poll_until(EFFECT_TIMEOUT, "the backup begins", async || {
+        poll_until(EFFECT_TIMEOUT, "the backup starts", async || {
             Ok((backup_count() > before).then_some(()))
         })
         .await?;
@@ -165,14 +170,14 @@ async fn back_up_with_leader_kill(ctx: &mut FaultContext, backups: &Backups) -> 
     let ((), output) = futures::try_join!(kill, backups.run(&["backup"], &[]))?;
     let output = output.expect(cli::OK)?;
     Ok(format!(
-        "{} tries; {}",
+        "{} attempts; {}",
         1 + output.stderr.lines().count(),
         output.stdout.trim().replace('\n', "; ")
     ))
 }
 
 impl CompletedBackup {
-    /// A second cluster from the backup, of five nodes, whose first one is gone.
+    /// Restores the backup as a second cluster and grows it to five nodes.
     async fn restore(&self, shards: u32) -> Result<TestCluster> {
         let mut cluster = TestCluster::prepare(Setup::nodes(5).shards(shards), |config| {
             config.bootstrap_nodes(3)
@@ -200,7 +205,8 @@ impl CompletedBackup {
         Ok(cluster)
     }
 
-    /// Checks that each reader gets what has waited, once and in order, and then a new message. Returns the number of messages.
+    /// Kills the first node, then checks that each reader receives its queued messages exactly once
+    /// and in order, followed by a new message. Returns the number of messages.
     async fn check(&self, cluster: &mut TestCluster) -> Result<usize> {
         let Participants {
             writer,
@@ -209,7 +215,7 @@ impl CompletedBackup {
             file,
         } = &self.participants;
         let account = Accounts::new(cluster.local.client_urls())?.login(&readers[0])?;
-        // This checks the file's digest.
+        // Downloading verifies the file's digest.
         account
             .download(&writer.user, file, cluster.directory(), |_, _| ())
             .await?;
@@ -226,7 +232,7 @@ impl CompletedBackup {
                 let expected = self.expected_counts[to];
                 ensure!(
                     count >= expected,
-                    "{count} of {expected} messages to {to} are restored"
+                    "only {count} of {expected} messages to {to} were restored"
                 );
                 total += count;
             }
@@ -235,7 +241,7 @@ impl CompletedBackup {
     }
 }
 
-/// The number of messages before [`END`]: those to the reader, and those to the group.
+/// Returns the number of direct messages and of group messages that precede [`END_MARKER`].
 async fn receive(cluster: &TestCluster, reader: &Credentials) -> Result<[usize; 2]> {
     let client = Client::connect(
         cluster
@@ -253,15 +259,15 @@ async fn receive(cluster: &TestCluster, reader: &Credentials) -> Result<[usize; 
             body if body == END_MARKER && ends == 1 => return Ok(counts),
             body if body == END_MARKER => ends += 1,
             body if body == count.to_string() => *count += 1,
-            body => bail!("{} got message {body} in place of {count}", reader.user),
+            body => bail!("{} received message {body}, expected {count}", reader.user),
         }
     }
-    bail!("the client of {} has ended", reader.user)
+    bail!("the client of {} has stopped", reader.user)
 }
 
 impl Fault for BackupRestore {
     fn description(&self) -> String {
-        "a backup during which a leader is killed, restored and grown to five nodes".to_owned()
+        "backup during a leader kill, restored and grown to five nodes".to_owned()
     }
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
@@ -290,7 +296,7 @@ impl Fault for BackupRestore {
                 .collect();
             ensure!(
                 expected_counts.values().all(|count| *count > 0),
-                "nothing has waited: {expected_counts:?}"
+                "no messages were queued before the backup: {expected_counts:?}"
             );
             self.backup = Some(CompletedBackup {
                 backups,
@@ -303,18 +309,18 @@ impl Fault for BackupRestore {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let backup = self.backup.take().context("there is no backup")?;
+            let backup = self.backup.take().context("no backup was taken")?;
             let mut cluster = backup
                 .restore(ctx.cluster.shards())
                 .await
-                .context("the restoration")?;
+                .context("the restore failed")?;
             let messages = backup
                 .check(&mut cluster)
                 .await
-                .context("the restored cluster")?;
+                .context("the restored cluster failed its check")?;
             cluster.finish().await?;
             Ok(format!(
-                "the restored cluster has grown to 3 and 5 nodes, and has delivered all {messages} messages that waited"
+                "the restored cluster grew to 3 and 5 nodes and delivered all {messages} queued messages"
             ))
         })
     }

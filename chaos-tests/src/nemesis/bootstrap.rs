@@ -1,4 +1,4 @@
-//! Founders that are killed while they create the cluster.
+//! Kills nodes while they bootstrap the cluster.
 
 use std::time::Duration;
 
@@ -10,17 +10,18 @@ use tokio::time::sleep;
 use super::{Fault, FaultContext, FaultFuture};
 use crate::test_cluster::TestCluster;
 
-/// The nodes that create the cluster. The others join later.
+/// Number of nodes that bootstrap the cluster. The others join later.
 pub const BOOTSTRAP_NODES: u16 = 3;
-/// Starts and kills during the creation of the cluster.
+/// Number of starts and kills during bootstrap.
 const RACE_STEPS: usize = 20;
-/// Longest time between two of them.
+/// Maximum delay between those steps.
 const RACE_DELAY_MS: u64 = 800;
 
-/// Starts and kills the founders in random order while they create the cluster. In the end all run.
+/// Starts and kills the bootstrap nodes in random order while they create the cluster. All of them
+/// are running on return.
 ///
 /// # Errors
-/// When a process cannot be started or killed.
+/// Fails if a process cannot be started or killed.
 pub async fn race(cluster: &mut TestCluster, rng: &mut StdRng) -> Result<()> {
     for _ in 0..RACE_STEPS {
         let k = rng.random_range(1..=BOOTSTRAP_NODES);
@@ -41,13 +42,13 @@ pub async fn race(cluster: &mut TestCluster, rng: &mut StdRng) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the nodes that were killed while they created a cluster belong to a single one.
+/// Checks that nodes killed during bootstrap end up in a single cluster.
 #[derive(Debug, Default)]
 pub struct BootstrapRace;
 
 impl Fault for BootstrapRace {
     fn description(&self) -> String {
-        "founders killed while they create the cluster".to_owned()
+        "nodes killed while bootstrapping the cluster".to_owned()
     }
 
     fn inject<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a> {
@@ -59,19 +60,19 @@ impl Fault for BootstrapRace {
             let mut clusters = Vec::new();
             let mut starts = 0;
             for k in 1..=BOOTSTRAP_NODES {
-                starts += ctx.cluster.log(k)?.matches("the node starts").count();
+                starts += ctx.cluster.log(k)?.matches("node starting").count();
                 clusters.push(ctx.cluster.admin_via(k)?.status().await?.cluster_id);
             }
             ensure!(
                 starts > usize::from(BOOTSTRAP_NODES),
-                "no founder was started again"
+                "no bootstrap node was restarted"
             );
             clusters.dedup();
             match clusters.as_slice() {
                 [cluster] => Ok(format!(
-                    "the founders were started {starts} times, and belong to cluster {cluster}"
+                    "the bootstrap nodes were started {starts} times and belong to cluster {cluster}"
                 )),
-                _ => bail!("the founders belong to clusters {clusters:?}"),
+                _ => bail!("the bootstrap nodes belong to different clusters: {clusters:?}"),
             }
         })
     }

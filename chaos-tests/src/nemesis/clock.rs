@@ -1,8 +1,8 @@
-//! Wall clocks that jump or run too fast on one node.
+//! Makes one node's wall clock jump or drift.
 //!
-//! A node built with the feature `failpoints` reads the error of its clock from a file whenever it reads the time
-//! (`roost_base::failpoints::wall_clock_ms`). The monotonic clock (time-outs, heartbeats) is not affected, as with a real wrong
-//! wall clock.
+//! A node built with the `failpoints` feature reads its clock skew from a file whenever it reads
+//! the time (`roost_base::failpoints::wall_clock_ms`). As with real skew, the monotonic clock
+//! (timeouts, heartbeats) is unaffected.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,25 +14,25 @@ use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::history::Event;
 use crate::test_cluster::{TestCluster, poll_until};
 
-/// Clock offset beyond which a node gives up its leaderships.
+/// Clock offset beyond which a node steps down as leader.
 const OFFSET_MAX_MS: u64 = 30_000;
-/// Metric of the node: the offset of its clock from that of a majority.
+/// Node metric for its clock offset relative to the majority.
 const OFFSET_METRIC: &str = "roost_node_clock_offset_seconds";
 
-/// The error of a wall clock.
+/// The skew of a wall clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClockSkew {
-    /// Offset in seconds; negative when the clock is behind.
+    /// Offset in seconds; negative if the clock is behind.
     pub offset_seconds: i64,
-    /// Milliseconds that the clock gains each second.
+    /// Milliseconds that the clock gains per second.
     pub drift_ms_per_second: i64,
 }
 
 impl ClockSkew {
-    /// Sets the error of the clock of node `k`, which must be [prepared](prepare).
+    /// Applies this skew to node `k`, which must be [prepared](prepare).
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn apply(self, cluster: &TestCluster, k: u16) -> Result<()> {
         let (file, text) = (
             skew_file(cluster, k),
@@ -45,10 +45,11 @@ impl ClockSkew {
     }
 }
 
-/// Lets a node read the error of its clock from a file, before the node starts. The clock begins right.
+/// Configures a node to read its clock skew from a file. Call this before the node starts. The
+/// initial skew is zero.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn prepare(cluster: &mut TestCluster, k: u16) -> Result<()> {
     ClockSkew::default().apply(cluster, k)?;
     let file = skew_file(cluster, k);
@@ -61,18 +62,18 @@ fn skew_file(cluster: &TestCluster, k: u16) -> PathBuf {
     cluster.directory().join(format!("clock-{k}"))
 }
 
-/// A clock that jumps by some seconds, first in one direction, then in the other.
+/// Makes a clock jump by a number of seconds, first in one direction and then in the other.
 #[derive(Debug)]
 pub struct ClockJump {
     seconds: i64,
     node: u16,
     offset_seconds: i64,
-    /// Whether the second jump is done. The direction of the first one is random.
+    /// Whether the second jump has happened. The first jump's direction is random.
     is_reversed: bool,
 }
 
 impl ClockJump {
-    /// A jump by this many seconds.
+    /// Creates a jump of the given number of seconds.
     #[must_use]
     pub fn by(seconds: i64) -> Self {
         Self {
@@ -85,7 +86,7 @@ impl ClockJump {
 
     fn jump(&mut self, ctx: &FaultContext, seconds: i64) -> Result<()> {
         self.offset_seconds = seconds;
-        let description = format!("clock of node {} {seconds:+} s", self.node);
+        let description = format!("clock of node {} skewed by {seconds:+} s", self.node);
         ctx.cluster.record_fault(description);
         let skew = ClockSkew {
             offset_seconds: seconds,
@@ -94,7 +95,7 @@ impl ClockJump {
         skew.apply(&ctx.cluster, self.node)
     }
 
-    /// Waits for the expected offset in the node's own metric.
+    /// Waits until the node's own metric reports the expected offset.
     async fn wait_for_jump(&self, ctx: &FaultContext) -> Result<f64> {
         let is_close = |offset: f64| (offset - self.offset_seconds as f64).abs() < 10.0;
         wait_offset(ctx, self.node, is_close).await
@@ -103,7 +104,7 @@ impl ClockJump {
 
 impl Fault for ClockJump {
     fn description(&self) -> String {
-        format!("clock wrong by {} s, ahead and behind", self.seconds)
+        format!("clock skewed by {} s, forward and backward", self.seconds)
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -148,7 +149,7 @@ impl Fault for ClockJump {
     }
 }
 
-/// A clock that runs 10% too fast.
+/// Makes a clock run 10% too fast.
 #[derive(Debug, Default)]
 pub struct ClockDrift {
     node: u16,
@@ -156,7 +157,7 @@ pub struct ClockDrift {
 
 impl Fault for ClockDrift {
     fn description(&self) -> String {
-        "clock that runs 10% too fast".to_owned()
+        "clock running 10% too fast".to_owned()
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -168,7 +169,7 @@ impl Fault for ClockDrift {
             self.node = ctx.random_leader().await?.0;
             ctx.cluster
                 .record_fault(format!("clock of node {} too fast", self.node));
-            // The node treats its clock as right until its offset reaches this limit.
+            // The node considers its clock correct until the offset reaches this limit.
             ctx.cluster.history.record(Event::ClocksApart {
                 up_to_ms: OFFSET_MAX_MS,
             });
@@ -197,23 +198,25 @@ impl Fault for ClockDrift {
 }
 
 async fn reset_clock(ctx: &mut FaultContext, k: u16) -> Result<()> {
-    ctx.cluster.record_fault(format!("clock of node {k} right"));
+    ctx.cluster.record_fault(format!("clock of node {k} reset"));
     ClockSkew::default().apply(&ctx.cluster, k)?;
     let measured = wait_offset(ctx, k, |offset| offset.abs() < 1.0).await?;
     ensure!(
         measured.abs() < 1.0,
-        "the clock of node {k} is still wrong by {measured} s"
+        "the clock of node {k} is still off by {measured} s"
     );
     Ok(())
 }
 
-/// Waits for an offset in the node's own metric that is as `wanted`.
+/// Waits until the node's own metric reports an offset that satisfies `predicate`.
 async fn wait_offset(ctx: &FaultContext, k: u16, predicate: impl Fn(f64) -> bool) -> Result<f64> {
-    let description = format!("node {k} measures the expected offset of its clock");
+    let description = format!("node {k} reports the expected clock offset");
     poll_until(EFFECT_TIMEOUT, &description, async || {
         let offset = ctx.cluster.metric(k, OFFSET_METRIC).await?;
         Ok(offset.filter(|offset| predicate(*offset)))
     })
     .await
-    .context("its metric does not show it; is the node built with the feature `failpoints`?")
+    .context(
+        "the metric does not show the offset; was the node built with the `failpoints` feature?",
+    )
 }

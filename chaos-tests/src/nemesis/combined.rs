@@ -1,7 +1,8 @@
-//! Several faults at the same time, drawn from the seed.
+//! Several concurrent faults, chosen from the seed.
 //!
-//! No two faults strike the same node. Together they take at most a minority of every shard's replicas, so that a majority
-//! goes on serving. Each fault is proved while the earlier ones last.
+//! No two faults target the same node. Together they take down at most a minority of each shard's
+//! replicas, so the majority keeps serving. Each fault is verified while the earlier ones are still
+//! active.
 
 use rand::Rng as _;
 
@@ -10,11 +11,12 @@ use super::{Fault, FaultContext, FaultFuture};
 /// A fault that can be combined with others.
 #[derive(Clone, Copy, Debug)]
 pub struct CombinableFault {
-    /// Its name on the command line.
+    /// The fault's name on the command line.
     pub name: &'static str,
-    /// How many nodes it takes away from their shards.
+    /// Number of nodes that the fault makes unavailable.
     pub nodes_down: u16,
-    /// The resource it needs for itself. Two faults that need the same resource are never combined.
+    /// The resource that the fault needs exclusively. Faults that need the same resource are never
+    /// combined.
     pub resource: Resource,
     /// Creates the fault.
     pub build: fn() -> Box<dyn Fault>,
@@ -23,17 +25,17 @@ pub struct CombinableFault {
 /// A resource that only one fault at a time can use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resource {
-    /// Only the nodes it strikes.
+    /// Only the nodes that the fault targets.
     Nodes,
-    /// The one disk that may be damaged.
+    /// The single disk that may be corrupted.
     Disk,
     /// The network links.
     Links,
-    /// The control group that limits memory.
+    /// The cgroup that limits memory.
     Memory,
 }
 
-/// `count` faults at the same time.
+/// Runs `count` faults concurrently.
 pub struct ConcurrentFaults {
     count: usize,
     candidates: &'static [CombinableFault],
@@ -42,7 +44,7 @@ pub struct ConcurrentFaults {
 }
 
 impl ConcurrentFaults {
-    /// `count` faults drawn from `choice`.
+    /// Creates a combination of `count` faults chosen from `candidates`.
     #[must_use]
     pub fn new(count: usize, candidates: &'static [CombinableFault]) -> Self {
         Self {
@@ -73,7 +75,7 @@ impl ConcurrentFaults {
             };
             chosen.push(*eligible[ctx.rng.random_range(0..=last)]);
         }
-        // The damaged disk comes first, before another fault can strike its node.
+        // Inject disk corruption first, before another fault can target its node.
         chosen.sort_by_key(|candidate| candidate.resource != Resource::Disk);
         chosen
     }
@@ -88,7 +90,7 @@ impl std::fmt::Debug for ConcurrentFaults {
 
 impl Fault for ConcurrentFaults {
     fn description(&self) -> String {
-        format!("{} faults at the same time", self.count)
+        format!("{} concurrent faults", self.count)
     }
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
@@ -108,7 +110,7 @@ impl Fault for ConcurrentFaults {
             }
             anyhow::ensure!(
                 self.faults.len() == self.count,
-                "too few faults can be combined"
+                "not enough compatible faults"
             );
             Ok(())
         })
@@ -131,7 +133,7 @@ impl Fault for ConcurrentFaults {
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            // Heal all faults, even if one of them fails to heal.
+            // Heal every fault, even if healing one of them fails.
             let mut healed = Ok(());
             while let Some((name, mut fault)) = self.faults.pop() {
                 let result = fault.heal(ctx).await;

@@ -1,4 +1,4 @@
-//! Silent connections from one foreign address, more than the nodes accept.
+//! Floods the nodes with more idle connections than they accept, from a single external address.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,11 +14,11 @@ use tokio::time::{sleep, timeout};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::{TestCluster, poll_until};
 
-/// Limit of open files for each node: the usual default of a system.
+/// Open file limit for each node: the usual system default.
 const NODE_FILE_LIMIT: &str = "--nofile=1024:1024";
-/// Connections that are held open to each node, more than it accepts.
+/// Number of connections held open to each node, which exceeds what it accepts.
 const HELD_CONNECTIONS: usize = 1_100;
-/// Pause between two new connections to a node once `HELD` connections are open.
+/// Delay between new connections to a node once `HELD_CONNECTIONS` are open.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -26,13 +26,13 @@ const OPEN_METRIC: &str = "roost_node_open_connections{port=\"client\"}";
 const LIMIT_METRIC: &str = "roost_node_connections_limit{port=\"client\"}";
 const CLOSED_METRIC: &str = "roost_node_closed_connections_total";
 
-/// Limits the open files of node `k` from its next start on.
+/// Limits the open files of node `k`, effective from its next start.
 pub fn prepare(cluster: &mut TestCluster, k: u16) {
     let prefix = &mut cluster.local.node_mut(k).overrides_mut().prefix;
     prefix.extend(["prlimit".into(), NODE_FILE_LIMIT.into()]);
 }
 
-/// A flood of silent connections to every node. Connections that a node closes are opened again.
+/// Floods every node with idle connections, and reopens those that a node closes.
 #[derive(Debug, Default)]
 pub struct ConnectionFlood {
     tasks: JoinSet<()>,
@@ -40,7 +40,7 @@ pub struct ConnectionFlood {
 
 impl Fault for ConnectionFlood {
     fn description(&self) -> String {
-        "a flood of silent connections".to_owned()
+        "flood of idle connections".to_owned()
     }
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
@@ -60,9 +60,9 @@ impl Fault for ConnectionFlood {
             let mut evidence = Vec::new();
             for k in 1..=ctx.nodes() {
                 let description =
-                    format!("node {k} reaches its limit of connections and closes some");
+                    format!("node {k} reaches its connection limit and closes connections");
                 let full = poll_until(EFFECT_TIMEOUT, &description, async || {
-                    // The port for metrics must answer throughout.
+                    // The metrics port must stay responsive throughout.
                     let metric = async |name| {
                         ctx.cluster
                             .metric(k, name)
@@ -84,10 +84,10 @@ impl Fault for ConnectionFlood {
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            ctx.cluster.record_fault("the flood ends");
+            ctx.cluster.record_fault("connection flood stopped");
             ensure!(
                 self.tasks.try_join_next().is_none(),
-                "the flood ended too early"
+                "the flood stopped prematurely"
             );
             self.tasks.shutdown().await;
             Ok(())
@@ -95,11 +95,11 @@ impl Fault for ConnectionFlood {
     }
 }
 
-/// Opens connections until it is aborted. Closes the oldest when more than `HELD` are open.
+/// Opens connections until aborted. Closes the oldest when more than `HELD_CONNECTIONS` are open.
 async fn flood(from: IpAddr, to: SocketAddr) {
     let mut held = VecDeque::new();
     loop {
-        // A busy node rejects some connections.
+        // A busy node refuses some connections.
         if let Ok(Ok(connection)) = timeout(CONNECT_TIMEOUT, connect(from, to)).await {
             held.push_back(connection);
         }
@@ -116,12 +116,12 @@ async fn connect(from: IpAddr, to: SocketAddr) -> io::Result<TcpStream> {
     socket.connect(to).await
 }
 
-/// Each connection takes an open file of this process.
+/// Raises this process's open file limit, because each connection uses a file descriptor.
 fn raise_open_file_limit() -> Result<()> {
     let hard_limit = getrlimit(Resource::Nofile).maximum;
     let limit = Rlimit {
         current: hard_limit,
         maximum: hard_limit,
     };
-    setrlimit(Resource::Nofile, limit).context("raising the limit of open files")
+    setrlimit(Resource::Nofile, limit).context("failed to raise the open file limit")
 }

@@ -1,6 +1,8 @@
-//! Damaged files on a node's disk: flipped bits or truncated files, in the write-ahead log or the tables.
+//! Corrupts files on a node's disk by flipping bits in or truncating the write-ahead log or the
+//! tables.
 //!
-//! The damage is not undone. The node must detect and report it, and renew the data from other nodes.
+//! The corruption is not undone. The node must detect it, report it, and rebuild the data from
+//! other nodes.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -14,23 +16,23 @@ use tokio::time::Instant;
 use super::{Fault, FaultContext, FaultFuture};
 use crate::test_cluster::{list_files, poll_until};
 
-/// Limit for the damage to be detected: at the latest a full compaction reads it.
+/// Timeout for detecting the corruption. At the latest, a full compaction reads it.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(90);
-/// Word in the node's log that reports the damage.
-const LOG_KEYWORD: &str = "damaged";
-/// Part of a table file's properties that names its column family.
+/// Keyword with which the node's log reports corruption.
+const LOG_KEYWORD: &str = "corrupt";
+/// The part of a table file's properties that names its column family.
 const STATE_TABLE_MARKER: &[u8] = b"namestate";
 
-/// Which files are damaged.
+/// The files to corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TargetFiles {
     /// The synced part of the write-ahead log.
     Wal,
-    /// Every table with applied state.
+    /// Every table that holds applied state.
     Tables,
 }
 
-/// How a file is damaged.
+/// The way in which a file is corrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileFault {
     /// One bit is flipped.
@@ -39,7 +41,7 @@ pub enum FileFault {
     Truncate,
 }
 
-/// Files of a node, damaged while it is dead or while it runs.
+/// Corrupts a node's files while it is stopped or running.
 #[derive(Debug)]
 pub struct DiskCorruption {
     target: TargetFiles,
@@ -47,12 +49,12 @@ pub struct DiskCorruption {
     running: bool,
     node: u16,
     corrupted: BTreeSet<PathBuf>,
-    /// Length of the node's log before the damage.
+    /// Length of the node's log before the corruption.
     log_offset: usize,
 }
 
 impl DiskCorruption {
-    /// Damage to a dead node, which detects it at its start or later.
+    /// Corrupts a stopped node, which detects it at startup or later.
     #[must_use]
     pub fn while_stopped(target: TargetFiles, kind: FileFault) -> Self {
         Self {
@@ -65,7 +67,7 @@ impl DiskCorruption {
         }
     }
 
-    /// Damage to a running node. New files are damaged too, until the node has detected it.
+    /// Corrupts a running node. New files are corrupted too, until the node detects it.
     #[must_use]
     pub fn running(target: TargetFiles, kind: FileFault) -> Self {
         Self {
@@ -74,7 +76,7 @@ impl DiskCorruption {
         }
     }
 
-    /// Damages every matching file that is not damaged yet.
+    /// Corrupts every matching file that has not been corrupted yet.
     fn corrupt_files(&mut self, directory: &Path) -> Result<()> {
         let found = match self.target {
             TargetFiles::Wal => largest_wal(directory)?.into_iter().collect(),
@@ -86,7 +88,7 @@ impl DiskCorruption {
             }
             match corrupt_file(&file, self.kind) {
                 Ok(()) => self.corrupted.insert(file),
-                // A node that runs may remove files meanwhile.
+                // A running node may delete files concurrently.
                 Err(error) if is_file_removed(&error) => continue,
                 Err(error) => return Err(error).context(file.display().to_string()),
             };
@@ -109,8 +111,8 @@ impl Fault for DiskCorruption {
         };
         let state = if self.running { "running" } else { "dead" };
         match self.kind {
-            FileFault::BitFlip => format!("a bit flipped in {target} of a {state} node"),
-            FileFault::Truncate => format!("half of {target} of a {state} node truncated"),
+            FileFault::BitFlip => format!("bit flip in {target} of a {state} node"),
+            FileFault::Truncate => format!("{target} of a {state} node truncated to half"),
         }
     }
 
@@ -127,11 +129,9 @@ impl Fault for DiskCorruption {
             self.node = ctx.bad_disk_node()?;
             let directory = ctx.cluster.local.node(self.node).data_dir();
             if self.target == TargetFiles::Tables {
-                poll_until(
-                    DETECTION_TIMEOUT,
-                    "tables that can be damaged",
-                    async || Ok((!state_tables(&directory)?.is_empty()).then_some(())),
-                )
+                poll_until(DETECTION_TIMEOUT, "tables to corrupt", async || {
+                    Ok((!state_tables(&directory)?.is_empty()).then_some(()))
+                })
                 .await?;
             }
             if !self.running {
@@ -142,7 +142,7 @@ impl Fault for DiskCorruption {
             ctx.cluster
                 .record_fault(format!("{} {:?}", self.description(), self.corrupted));
             if !self.running {
-                ensure!(!self.corrupted.is_empty(), "there was nothing to damage");
+                ensure!(!self.corrupted.is_empty(), "found no files to corrupt");
                 ctx.start(&[self.node])?;
             }
             Ok(())
@@ -152,11 +152,11 @@ impl Fault for DiskCorruption {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let directory = ctx.cluster.local.node(self.node).data_dir();
-            let description = format!("node {} reports the damage", self.node);
+            let description = format!("node {} reports the corruption", self.node);
             let start = Instant::now();
             let report = poll_until(DETECTION_TIMEOUT, &description, async || {
-                // Data in memory hides the damage, so new files are damaged too: the node reads them when it rewrites them. A node
-                // that was dead may never read its old file again.
+                // Cached data masks the corruption, so corrupt new files too: the node reads them
+                // when it compacts them. A restarted node may never read its old file again.
                 let is_latent = self.running || start.elapsed() > DETECTION_TIMEOUT / 3;
                 if is_latent && ctx.cluster.local.node_mut(self.node).is_running() {
                     self.corrupt_files(&directory)?;
@@ -165,7 +165,7 @@ impl Fault for DiskCorruption {
             });
             let report = report.await?;
             Ok(format!(
-                "{} files damaged; node {} logs: {report}",
+                "{} files corrupted; node {} logged: {report}",
                 self.corrupted.len(),
                 self.node
             ))
@@ -173,19 +173,21 @@ impl Fault for DiskCorruption {
     }
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
-        // The node repairs itself; it may only need a restart. The caller waits until the cluster is whole.
+        // The node repairs itself and needs at most a restart. The caller waits until the cluster
+        // is healthy.
         Box::pin(async move { ctx.start(&[self.node]) })
     }
 }
 
-/// The largest write-ahead log.
+/// Returns the largest write-ahead log file.
 fn largest_wal(directory: &Path) -> Result<Option<PathBuf>> {
     let logs = list_files(directory)?.into_iter();
     let logs = logs.filter(|file| file.extension().is_some_and(|extension| extension == "log"));
     Ok(logs.max_by_key(|file| fs::metadata(file).map_or(0, |file| file.len())))
 }
 
-/// Table files with applied state, recognized by the column family in their properties.
+/// Returns the table files that hold applied state, identified by the column family in their
+/// properties.
 fn state_tables(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = list_files(directory)?;
     found.retain(|file| {
@@ -206,7 +208,7 @@ fn corrupt_file(file: &Path, kind: FileFault) -> Result<()> {
     match kind {
         FileFault::Truncate => Ok(handle.set_len(bytes / 2)?),
         FileFault::BitFlip => {
-            // The first third of a table holds rows; its index is at the end.
+            // The first third of a table holds rows; the index is at the end.
             let offset = bytes / 3;
             let mut byte = [0];
             handle.read_exact_at(&mut byte, offset)?;

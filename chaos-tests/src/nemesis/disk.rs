@@ -1,7 +1,7 @@
-//! Disks that lose power, fill up or become read-only, and the file systems for these tests.
+//! Disk faults (power loss, full disk, read-only file system), and the file systems that they need.
 //!
-//! Each node's data is on its own ext4 file system in a file. `EXT4_IOC_SHUTDOWN` without a flush of the journal simulates a
-//! loss of power: unsynced data is gone.
+//! Each node's data lives on its own loop-mounted ext4 file system. `EXT4_IOC_SHUTDOWN` without a
+//! journal flush simulates power loss: unsynced data is lost.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -15,8 +15,9 @@ use crate::test_cluster::{TestCluster, with_timeout};
 
 /// Size of a node's disk image, a sparse file.
 const SIZE_BYTES: u64 = 1 << 30;
-/// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` for every directory given. One process does it for all, so
-/// that they stop within microseconds. In Perl, which every Debian has, because an ioctl needs unsafe Rust.
+/// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` on each given directory. A single
+/// process handles all of them, so they stop within microseconds of each other. Written in Perl,
+/// which every Debian system has, because an ioctl would require unsafe Rust.
 const SHUTDOWN_SCRIPT: &str = r#"
     my @open = map { open(my $d, "<", $_) or die "$_: $!"; $d } @ARGV;
     my $flag = pack("L", 2);
@@ -25,16 +26,17 @@ const SHUTDOWN_SCRIPT: &str = r#"
 /// File that is written before the power loss and never synced.
 pub(super) const CANARY: &str = "canary";
 const CANARY_BYTES: usize = 1 << 16;
-/// Size of a probe file: too large for a full disk.
+/// Size of a probe file, too large to fit on a full disk.
 const PROBE_BYTES: usize = 1 << 20;
-/// How many times a disk is filled again before the fault fails. The node may free space meanwhile.
+/// Number of times that a disk is refilled before the fault fails. The node may free space in
+/// between.
 const FILL_ATTEMPTS: usize = 5;
 const FILLER: &str = "filler";
 
-/// Creates and mounts a file system for every node. The nodes must not have started yet.
+/// Creates and mounts a file system for every node. Call this before the nodes start.
 ///
 /// # Errors
-/// Without root, or when a command fails.
+/// Fails without root, or if a command fails.
 pub async fn prepare(cluster: &TestCluster) -> Result<()> {
     for node in cluster.local.nodes() {
         let image = image_path(cluster, node.name());
@@ -60,10 +62,10 @@ async fn mount(image: &Path, mount_point: &Path) -> Result<()> {
     run(mount.args(["-o", "loop"]).arg(image).arg(mount_point)).await
 }
 
-/// Unmounts the file systems of [`prepare`], so that their directories can be removed.
+/// Unmounts the file systems created by [`prepare`], so that their directories can be removed.
 ///
 /// # Errors
-/// When a process has files open on one of them.
+/// Fails if a process has open files on one of them.
 pub async fn unmount_all(cluster: &TestCluster) -> Result<()> {
     for node in cluster.local.nodes() {
         run(Command::new("umount").arg(node.data_dir())).await?;
@@ -71,7 +73,7 @@ pub async fn unmount_all(cluster: &TestCluster) -> Result<()> {
     Ok(())
 }
 
-/// Unmounts a node's disk and mounts it again, as after a reboot. No process may have files open on it.
+/// Remounts a node's disk, as a reboot would. No process may have open files on it.
 async fn remount(cluster: &TestCluster, k: u16) -> Result<()> {
     let node = cluster.local.node(k);
     run(Command::new("umount").arg(node.data_dir())).await?;
@@ -85,13 +87,13 @@ pub(super) async fn run(command: &mut Command) -> Result<()> {
         .kill_on_drop(true)
         .output()
         .await
-        .with_context(|| format!("cannot start {command_line}"))?;
+        .with_context(|| format!("failed to start {command_line}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command_line}: {}", stderr.trim());
     Ok(())
 }
 
-/// A loss of power of one node, or of all nodes at the same moment.
+/// Power loss on one node, or on all nodes simultaneously.
 #[derive(Debug)]
 pub struct PowerLoss {
     all: bool,
@@ -99,7 +101,7 @@ pub struct PowerLoss {
 }
 
 impl PowerLoss {
-    /// Power loss of one node.
+    /// Cuts power to one node.
     #[must_use]
     pub fn one() -> Self {
         Self {
@@ -108,7 +110,7 @@ impl PowerLoss {
         }
     }
 
-    /// Power loss of all nodes.
+    /// Cuts power to all nodes.
     #[must_use]
     pub fn all() -> Self {
         Self {
@@ -121,7 +123,7 @@ impl PowerLoss {
 impl Fault for PowerLoss {
     fn description(&self) -> String {
         let scope = if self.all { "all nodes" } else { "one node" };
-        format!("power loss of {scope}")
+        format!("power loss on {scope}")
     }
 
     fn keeps_majority(&self) -> bool {
@@ -137,7 +139,7 @@ impl Fault for PowerLoss {
             let count = if self.all { ctx.nodes() } else { 1 };
             self.nodes = ctx.random_nodes(count);
             ctx.cluster
-                .record_fault(format!("power loss of {:?}", self.nodes));
+                .record_fault(format!("power loss on nodes {:?}", self.nodes));
             let mut shutdown = Command::new("perl");
             shutdown.args(["-e", SHUTDOWN_SCRIPT]);
             for k in &self.nodes {
@@ -148,7 +150,7 @@ impl Fault for PowerLoss {
             run(&mut shutdown).await?;
             for k in &self.nodes {
                 let node = ctx.cluster.local.node_mut(*k);
-                // A node without its disk may already have ended.
+                // The node may already have exited after losing its disk.
                 if node.is_running() {
                     node.kill().await?;
                 } else {
@@ -167,12 +169,12 @@ impl Fault for PowerLoss {
                 let contents = fs::read(&canary).unwrap_or_default();
                 ensure!(
                     contents != vec![b'c'; CANARY_BYTES],
-                    "the disk of node {k} still has unsynced data, so no power was lost"
+                    "unsynced data survived on the disk of node {k}, so the power loss had no effect"
                 );
                 let _ = fs::remove_file(canary);
             }
             Ok(format!(
-                "unsynced data is gone from the disks of nodes {:?}",
+                "unsynced data was lost on the disks of nodes {:?}",
                 self.nodes
             ))
         })
@@ -222,7 +224,7 @@ impl Fault for DiskFull {
                         self.node
                     ));
                 }
-                // The node may just have freed space.
+                // The node may have just freed some space.
                 fill(&filler).await;
             }
             bail!("the disk of node {} still accepts writes", self.node);
@@ -231,7 +233,7 @@ impl Fault for DiskFull {
 
     fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
-            // Fill the space that the node frees.
+            // Fill any space that the node frees.
             fill(&ctx.cluster.local.node(self.node).data_dir().join(FILLER)).await;
             Ok(true)
         })
@@ -243,13 +245,13 @@ impl Fault for DiskFull {
                 .record_fault(format!("disk of node {} has free space", self.node));
             let node = ctx.cluster.local.node(self.node);
             fs::remove_file(node.data_dir().join(FILLER))?;
-            // A node that could not write may have ended, which the contract allows.
+            // A node that could not write may have exited, which the contract allows.
             ctx.start(&[self.node])
         })
     }
 }
 
-/// Fills the disk until nothing more fits, in steps of 1 MiB, then of 4 KiB.
+/// Fills the disk completely, in blocks of 1 MiB and then 4 KiB.
 async fn fill(filler: &Path) {
     let target = format!("of={}", filler.display());
     for block_size in ["bs=1M", "bs=4k"] {
@@ -260,7 +262,7 @@ async fn fill(filler: &Path) {
             "oflag=append",
             "conv=notrunc,fsync",
         ]);
-        // `dd` fails when the disk is full, which is the goal.
+        // `dd` is expected to fail once the disk is full.
         let _ = run(fill.arg(&target)).await;
     }
 }
@@ -273,7 +275,7 @@ pub struct ReadOnlyDisk {
 
 impl Fault for ReadOnlyDisk {
     fn description(&self) -> String {
-        "file system read-only".to_owned()
+        "read-only file system".to_owned()
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -310,7 +312,7 @@ impl Fault for ReadOnlyDisk {
                 self.node
             );
             Ok(format!(
-                "writing a probe file on node {} failed: {error}; the node ended: {status}",
+                "writing a probe file on node {} failed: {error}; the node exited: {status}",
                 self.node
             ))
         })

@@ -1,4 +1,4 @@
-//! Disks that stop answering: until they are healed, or briefly and repeatedly.
+//! Disks that stop responding, either until healed or briefly and repeatedly.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -14,15 +14,17 @@ use super::disk::{CANARY, run};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::with_timeout;
 
-/// A sync that takes longer than this counts as hanging.
+/// A sync that takes longer than this counts as hung.
 const HANG_THRESHOLD: Duration = Duration::from_secs(1);
-/// Duration of one stall of [`Pace::Stalls`].
+/// Duration of each stall in [`StallMode::Intermittent`].
 const STALL_DURATION: Duration = Duration::from_millis(500);
-/// A slow disk is frozen for `SLOW_PAUSE`, then works for `SLOW_MOMENT`, and so on.
+/// A slow disk alternates between being frozen for `SLOW_FROZEN_TIME` and working for
+/// `SLOW_THAWED_TIME`.
 const SLOW_FROZEN_TIME: Duration = Duration::from_millis(60);
 const SLOW_THAWED_TIME: Duration = Duration::from_millis(10);
-/// Calls `FIFREEZE` and `FITHAW` in turn until its standard input ends, also because the test died, so no disk stays frozen.
-/// One process does it all: on a busy machine, starting one for each call takes longer than `SLOW_MOMENT`.
+/// Alternates `FIFREEZE` and `FITHAW` until its stdin closes. That also happens if the test
+/// crashes, so no disk stays frozen. A single process does all the work, because on a busy machine
+/// spawning one per call takes longer than `SLOW_THAWED_TIME`.
 const SLOW_SCRIPT: &str = r#"
     my ($directory, $pause, $moment) = @ARGV;
     open(my $d, "<", $directory) or die "$directory: $!";
@@ -36,13 +38,14 @@ const SLOW_SCRIPT: &str = r#"
         $over = select($input, undef, undef, $moment);
     }
 "#;
-/// Number of synced writes that measure a slow disk, and by how much their median must grow.
+/// Number of synced writes used to measure a slow disk, and the required increase in their median
+/// latency.
 const SLOW_PROBES: usize = 15;
 const SLOW_MEDIAN_INCREASE: Duration = Duration::from_millis(10);
-/// Pause between two of these writes, so that they do not all meet the same phase of the freeze.
+/// Delay between those writes, so that they do not all hit the same phase of the freeze cycle.
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(23);
 
-/// How long a disk stops answering.
+/// The pattern in which a disk stops responding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StallMode {
     /// Until it is healed.
@@ -53,22 +56,22 @@ pub enum StallMode {
     Slow,
 }
 
-/// A disk that stops answering, permanently or repeatedly.
+/// A disk that stops responding, continuously or intermittently.
 #[derive(Debug)]
 pub struct DiskStall {
     mode: StallMode,
     node: u16,
     probe: Option<Child>,
-    /// Directory of the frozen disk. A process that touches it cannot even be killed, so the disk must be thawed however the
-    /// run ends.
+    /// Directory of the frozen disk. A process that accesses it cannot even be killed, so the disk
+    /// must be thawed no matter how the run ends.
     frozen_dir: Option<PathBuf>,
     freezer: Option<Child>,
-    /// Median duration of a synced write before the fault.
+    /// Median latency of a synced write before the fault.
     baseline_latency: Duration,
 }
 
 impl DiskStall {
-    /// A disk of this pace.
+    /// Creates a stall with the given mode.
     #[must_use]
     pub fn new(mode: StallMode) -> Self {
         Self {
@@ -97,7 +100,7 @@ impl DiskStall {
         Ok(write.spawn()?)
     }
 
-    /// Freezes the disk for [`STALL`], and checks that a write waits for the thaw.
+    /// Freezes the disk for [`STALL_DURATION`] and checks that a write blocks until the thaw.
     async fn stall(&self, ctx: &FaultContext) -> Result<()> {
         self.freeze(ctx, "--freeze").await?;
         let written = self.spawn_write(ctx);
@@ -108,7 +111,7 @@ impl DiskStall {
         ensure!(early_exit?.is_none(), "a write completed on a frozen disk");
         let status = with_timeout(
             EFFECT_TIMEOUT,
-            "the end of a write after a stall",
+            "the completion of a write after a stall",
             written.wait(),
         )
         .await??;
@@ -116,7 +119,7 @@ impl DiskStall {
         Ok(())
     }
 
-    /// Measures synced writes: their median and their maximum.
+    /// Returns the median and maximum latency of synced writes.
     async fn measure(&self, ctx: &FaultContext) -> Result<(Duration, Duration)> {
         let canary = self.canary_path(ctx);
         let measured = tokio::task::spawn_blocking(move || -> Result<Vec<Duration>> {
@@ -144,7 +147,7 @@ impl DiskStall {
         let (node, baseline_latency) = (self.node, self.baseline_latency);
         ensure!(
             median >= baseline_latency + SLOW_MEDIAN_INCREASE,
-            "the median of a synced write on node {node} is {median:?}; before the fault it was {baseline_latency:?}"
+            "the median latency of a synced write on node {node} is {median:?}; before the fault it was {baseline_latency:?}"
         );
         Ok(format!(
             "synced writes on node {node}: median {median:?}, maximum {max:?}; median before the fault {baseline_latency:?}"
@@ -155,12 +158,12 @@ impl DiskStall {
 impl Fault for DiskStall {
     fn description(&self) -> String {
         match self.mode {
-            StallMode::Hang => "disk that hangs".to_owned(),
+            StallMode::Hang => "hung disk".to_owned(),
             StallMode::Intermittent => {
                 format!("disk that stalls for {STALL_DURATION:?} repeatedly")
             }
             StallMode::Slow => {
-                format!("disk that stops answering for {SLOW_FROZEN_TIME:?} at a time")
+                format!("disk that stops responding for {SLOW_FROZEN_TIME:?} at a time")
             }
         }
     }
@@ -172,7 +175,7 @@ impl Fault for DiskStall {
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             self.node = ctx.random_leader().await?.0;
-            let description = format!("{} of node {}", self.description(), self.node);
+            let description = format!("{} on node {}", self.description(), self.node);
             ctx.cluster.record_fault(description);
             match self.mode {
                 StallMode::Intermittent => self.stall(ctx).await?,
@@ -203,9 +206,9 @@ impl Fault for DiskStall {
             let Some(probe) = &mut self.probe else {
                 return match self.mode {
                     StallMode::Slow => self.verify_slow(ctx).await,
-                    StallMode::Intermittent | StallMode::Hang => {
-                        Ok(format!("a write on node {node} waited {STALL_DURATION:?}"))
-                    }
+                    StallMode::Intermittent | StallMode::Hang => Ok(format!(
+                        "a write on node {node} blocked for {STALL_DURATION:?}"
+                    )),
                 };
             };
             ensure!(
@@ -213,7 +216,7 @@ impl Fault for DiskStall {
                 "a write on node {node} completed"
             );
             Ok(format!(
-                "a write on node {node} hangs for more than {HANG_THRESHOLD:?}"
+                "a write on node {node} hung for more than {HANG_THRESHOLD:?}"
             ))
         })
     }
@@ -230,7 +233,7 @@ impl Fault for DiskStall {
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ctx.cluster
-                .record_fault(format!("disk of node {} answers again", self.node));
+                .record_fault(format!("disk of node {} responds again", self.node));
             if let Some(mut slow) = self.freezer.take() {
                 drop(slow.stdin.take());
                 let exit = with_timeout(
@@ -258,7 +261,7 @@ impl Drop for DiskStall {
     fn drop(&mut self) {
         if let Some(directory) = self.frozen_dir.take() {
             let mut thaw = std::process::Command::new("fsfreeze");
-            // An error cannot be reported here.
+            // An error cannot be reported from `drop`.
             let _ = thaw.arg("--unfreeze").arg(directory).status();
         }
     }

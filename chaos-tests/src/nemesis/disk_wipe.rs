@@ -1,4 +1,4 @@
-//! A node whose disk is replaced by an empty one. The node must not take its former place.
+//! Replaces a node's disk with an empty one. The node must not rejoin under its former identity.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,10 +8,10 @@ use anyhow::{Result, ensure};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::poll_until;
 
-/// Metric of the node: the role of each of its replicas.
+/// Node metric for the role of each of its replicas.
 const ROLE_METRIC: &str = "roost_raft_role";
 
-/// A node that starts again on an empty disk. The heal puts the old disk back.
+/// Restarts a node on an empty disk. Healing puts the old disk back.
 #[derive(Debug, Default)]
 pub struct DiskWipe {
     node: u16,
@@ -22,7 +22,7 @@ impl DiskWipe {
         ctx.cluster.directory().join(format!("old-{}", self.node))
     }
 
-    /// Checks that the node is not ready and has no replica, so that it cannot vote.
+    /// Checks that the node is not ready and has no replicas, so it cannot vote.
     async fn check_excluded(&self, ctx: &FaultContext) -> Result<()> {
         let response = ctx.cluster.local.node(self.node).get("/readyz").await?;
         ensure!(
@@ -34,14 +34,14 @@ impl DiskWipe {
         Ok(())
     }
 
-    /// Moves everything from one directory to another.
+    /// Moves the contents of one directory to another.
     fn move_all(from: &Path, to: &Path) -> Result<()> {
         let moved = std::process::Command::new("cp")
             .arg("-a")
             .arg(from.join("."))
             .arg(to)
             .status()?;
-        ensure!(moved.success(), "copying {} failed", from.display());
+        ensure!(moved.success(), "failed to copy {}", from.display());
         for entry in fs::read_dir(from)? {
             let path = entry?.path();
             if path.is_dir() {
@@ -56,7 +56,7 @@ impl DiskWipe {
 
 impl Fault for DiskWipe {
     fn description(&self) -> String {
-        "disk wiped, node started again".to_owned()
+        "node restarted with a wiped disk".to_owned()
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -83,7 +83,7 @@ impl Fault for DiskWipe {
             let node = ctx.cluster.local.node(self.node);
             let reason = poll_until(
                 EFFECT_TIMEOUT,
-                "the wiped node says why it is not ready",
+                "the wiped node reports why it is not ready",
                 async || {
                     let Ok(response) = node.get("/readyz").await else {
                         return Ok(None);
@@ -93,7 +93,7 @@ impl Fault for DiskWipe {
                         "the wiped node reports that it is ready"
                     );
                     let reason = response.body.trim().to_owned();
-                    // Every node answers this in its first moments.
+                    // Every node responds with this while it starts up.
                     Ok(Some(reason)
                         .filter(|reason| !reason.is_empty() && !reason.contains("is starting")))
                 },

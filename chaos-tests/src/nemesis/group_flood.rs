@@ -1,4 +1,4 @@
-//! A user who makes groups with many numbers that have no account, and floods them.
+//! A user creates groups with many unregistered numbers and floods them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,16 +11,17 @@ use tokio::task::JoinSet;
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::poll_until;
 
-/// Groups that are flooded at the same time.
+/// Number of groups flooded concurrently.
 const GROUPS: usize = 3;
-/// Numbers without an account in each of them.
+/// Number of members without an account in each group.
 const UNREGISTERED_MEMBERS: u32 = 400;
 const BODY_BYTES: usize = 16 << 10;
-/// The client lets at most 1,024 messages wait for their answers, so the groups have taken the others.
+/// The client allows at most 1,024 messages in flight, so the groups must have accepted the rest.
 const SENT_MIN: u64 = 3_000;
 
-/// A flood of messages to groups in which nearly nobody has an account. The nodes under test limit no rate, so this is worse than what a
-/// user can do. The users of the load must not notice.
+/// Floods groups in which almost no member has an account. Rate limits are disabled on the nodes
+/// under test, so this is worse than what a real user can do. The workload's users must not be
+/// affected.
 #[derive(Debug, Default)]
 pub struct GroupFlood {
     flood: JoinSet<()>,
@@ -29,7 +30,7 @@ pub struct GroupFlood {
 
 impl Fault for GroupFlood {
     fn description(&self) -> String {
-        "a user floods groups of numbers without accounts".to_owned()
+        "a user floods groups of unregistered numbers".to_owned()
     }
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
@@ -67,7 +68,7 @@ impl Fault for GroupFlood {
 
     fn verify<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            poll_until(EFFECT_TIMEOUT, "the groups take the flood", async || {
+            poll_until(EFFECT_TIMEOUT, "the groups accept the flood", async || {
                 let sent = self.sent.load(Ordering::Relaxed);
                 Ok((sent >= SENT_MIN).then(|| format!("{sent} messages were sent")))
             })
@@ -77,10 +78,10 @@ impl Fault for GroupFlood {
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            ctx.cluster.record_fault("the flood of the groups ends");
+            ctx.cluster.record_fault("group flood stopped");
             ensure!(
                 self.flood.try_join_next().is_none(),
-                "the flood ended too early"
+                "the flood stopped prematurely"
             );
             self.flood.shutdown().await;
             Ok(())

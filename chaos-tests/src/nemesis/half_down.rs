@@ -1,4 +1,5 @@
-//! Half of the nodes dead, in a cluster where each shard is on only some of the nodes: some shards keep their majority.
+//! Takes down half of the nodes in a cluster where each shard is on only some nodes, so some shards
+//! keep their majority.
 
 use std::collections::BTreeSet;
 
@@ -13,19 +14,20 @@ use crate::history::Event;
 use crate::recording_client::{RecordingClient, record_drained};
 use crate::test_cluster::{RECOVERY_TIMEOUT, Servers};
 
-/// Error of the clocks when the nodes start again. Shard time is then a minute behind, and a shard's leader asks other nodes
-/// for the time before it serves.
+/// Clock skew applied when the nodes restart. Shard time is then a minute behind, so a shard's
+/// leader queries other nodes for the time before it serves.
 const RESTART_SKEW: ClockSkew = ClockSkew {
     offset_seconds: 60,
     drift_ms_per_second: 0,
 };
 
-/// Every node is killed, and half of them start again, with their clocks a minute ahead. Each shard with a majority on these
-/// nodes must accept and deliver a message. The heal starts the other nodes, with the same clocks.
+/// Kills every node and restarts half of them with their clocks a minute ahead. Each shard with a
+/// majority on those nodes must accept and deliver a message. Healing starts the remaining nodes
+/// with the same skew.
 #[derive(Debug, Default)]
 pub struct HalfDown {
     alive: Vec<u16>,
-    /// A user of each shard that has its majority.
+    /// One user for each shard that still has a majority.
     users: Vec<Credentials>,
     is_served: bool,
 }
@@ -39,7 +41,7 @@ impl HalfDown {
             if 2 * nodes.intersection(&alive).count() > nodes.len() {
                 let mut names = (first..).map(|number| format!("+1556{number:07}"));
                 let user = names.find(|user| ctx.cluster.shard_of(user) == *shard);
-                let user = user.context("no name for the shard")?;
+                let user = user.context("no user id maps to the shard")?;
                 self.users
                     .push(ctx.cluster.add_device(&user, "phone").await?);
             }
@@ -61,14 +63,14 @@ impl HalfDown {
     }
 }
 
-/// Sends a message from a user to itself, receives it and acknowledges it.
+/// Sends a message from a user to themselves, receives it and acks it.
 async fn send_to_self(ctx: &FaultContext, servers: &Servers, user: &Credentials) -> Result<()> {
     let client = RecordingClient::listen(&ctx.cluster.history, servers.options(user), None)?;
     let bodies = [b"half".to_vec()];
     let sent = client.send_all(&user.user, "half", &bodies, RECOVERY_TIMEOUT);
     let shard = ctx.cluster.shard_of(&user.user);
     sent.await
-        .with_context(|| format!("shard {shard} has its majority but does not serve"))?;
+        .with_context(|| format!("shard {shard} has a majority but is not serving"))?;
     let deliveries = client.receive(1, RECOVERY_TIMEOUT).await?;
     client.ack(deliveries[0].cursor(), RECOVERY_TIMEOUT).await?;
     record_drained(&ctx.cluster.history, user);
@@ -78,7 +80,7 @@ async fn send_to_self(ctx: &FaultContext, servers: &Servers, user: &Credentials)
 
 impl Fault for HalfDown {
     fn description(&self) -> String {
-        "kill -9 of all nodes; half of them start again".to_owned()
+        "kill -9 of all nodes, then restart of half of them".to_owned()
     }
 
     /// Some shards lose their majority.
@@ -105,11 +107,11 @@ impl Fault for HalfDown {
             let dead = ctx.members_except(&self.alive);
             for k in &dead {
                 let response = ctx.cluster.local.node(*k).get("/healthz").await;
-                ensure!(response.is_err(), "node {k} still answers");
+                ensure!(response.is_err(), "node {k} still responds");
             }
             let served = self.users.len();
             Ok(format!(
-                "nodes {dead:?} are dead; {served} shards have their majority"
+                "nodes {dead:?} are down; {served} shards have a majority"
             ))
         })
     }

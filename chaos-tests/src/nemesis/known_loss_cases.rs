@@ -1,7 +1,9 @@
-//! Three experiments in which other servers lose acknowledged messages: all messages are accepted, and a node dies.
+//! Three cases in which other servers lose acknowledged messages: all messages are accepted, and
+//! then a node dies.
 //!
-//! Such servers keep a session's unacknowledged messages in the memory of its node, or answer the sender before the message
-//! is on a disk. Each experiment adds a sender and a recipient to the load, in the same history.
+//! Those servers hold a session's unacked messages in the memory of its node, or respond to the
+//! sender before the message is on disk. Each case adds a sender and a recipient to the workload,
+//! in the same history.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,39 +17,41 @@ use crate::hosts::CLIENTS;
 use crate::recording_client::{RecordingClient, record_drained};
 use crate::test_cluster::with_timeout;
 
-/// Limit for each step of an experiment.
+/// Timeout for each step of a case.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Limit for the rest of the messages after the nodes are started again, including the nodes' recovery.
+/// Timeout for the remaining messages after the nodes restart, including their recovery.
 const HEAL_TIMEOUT: Duration = Duration::from_secs(180);
-/// Number of messages that arrive before the link is cut.
+/// Number of messages delivered before the link is partitioned.
 const MESSAGES_BEFORE_PARTITION: usize = 100;
 const BODY_BYTES: usize = 64;
-/// Number of entries between two acknowledgements.
+/// Number of entries between acks.
 const ACK_INTERVAL_ENTRIES: usize = 100;
 
-/// What happens to the recipient.
+/// The failure that the recipient experiences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossCase {
-    /// The recipient is online. Its node is killed while it receives.
+    /// The recipient is online, and its node is killed during delivery.
     ReceiverKilled,
-    /// The recipient's link is cut, but its session still looks alive. Then its node is killed.
+    /// The recipient's link is partitioned while its session still appears alive. Then its node is
+    /// killed.
     LinkDead,
     /// The recipient is offline. All nodes are killed right after the last message is accepted.
     AllKilled,
 }
 
 impl LossCase {
-    /// Number of messages, similar to the experiments with other servers.
+    /// Returns the number of messages, chosen to resemble the experiments with other servers.
     fn message_count(self) -> usize {
         match self {
-            // All messages go to one user without an open session, and one sender may fill only about half of a queue.
+            // All messages go to one user without an open session, and a single sender may fill
+            // only about half of a queue.
             Self::ReceiverKilled | Self::AllKilled => 5_000,
             Self::LinkDead => 2_000,
         }
     }
 }
 
-/// One experiment.
+/// Runs one of the cases as a fault.
 #[derive(Debug)]
 pub struct KnownLossCase {
     case: LossCase,
@@ -57,7 +61,7 @@ pub struct KnownLossCase {
 }
 
 impl KnownLossCase {
-    /// This experiment.
+    /// Creates the fault for the given case.
     #[must_use]
     pub fn new(case: LossCase) -> Self {
         Self {
@@ -74,7 +78,7 @@ impl KnownLossCase {
         RecordingClient::listen(&ctx.cluster.history, options, None)
     }
 
-    /// Receives until `wanted` different entries have arrived.
+    /// Receives until `count` distinct entries have arrived.
     async fn receive(
         &mut self,
         listener: &RecordingClient,
@@ -83,7 +87,7 @@ impl KnownLossCase {
     ) -> Result<()> {
         let receive = async {
             while self.received.len() < count {
-                let incoming = listener.next().await.context("the client has ended")?;
+                let incoming = listener.next().await.context("the client has stopped")?;
                 if let Incoming::Delivery(_) = incoming {
                     self.received.insert(incoming.cursor());
                 }
@@ -104,7 +108,7 @@ impl KnownLossCase {
         let recipient = ctx.cluster.add_device(&to, "phone").await?;
         self.recipient = Some(recipient.clone());
         self.node = ctx.random_node();
-        // The sender uses the other nodes, so that it gets an answer for every message.
+        // The sender uses the other nodes, so that it gets a response for every message.
         let others = ctx
             .cluster
             .servers()
@@ -135,7 +139,7 @@ impl KnownLossCase {
                 self.receive(&listener, MESSAGES_BEFORE_PARTITION, STEP_TIMEOUT)
                     .await?;
                 ctx.cluster
-                    .record_fault(format!("clients' links to node {} cut", self.node));
+                    .record_fault(format!("clients partitioned from node {}", self.node));
                 ctx.hosts.partition(&[CLIENTS], &[self.node]).await?;
                 ctx.verify_link_down(CLIENTS, self.node).await?;
                 ctx.verify_link_down(self.node, CLIENTS).await?;
@@ -169,8 +173,8 @@ impl KnownLossCase {
 impl Fault for KnownLossCase {
     fn description(&self) -> String {
         match self.case {
-            LossCase::ReceiverKilled => "the recipient's node killed while the recipient receives",
-            LossCase::LinkDead => "the recipient's link cut, then its node killed",
+            LossCase::ReceiverKilled => "recipient's node killed during delivery",
+            LossCase::LinkDead => "recipient's link partitioned, then its node killed",
             LossCase::AllKilled => "all nodes killed after the last message was accepted",
         }
         .to_owned()
@@ -193,10 +197,10 @@ impl Fault for KnownLossCase {
             let dead = self.killed_nodes(ctx);
             for k in &dead {
                 let node = ctx.cluster.local.node_mut(*k);
-                ensure!(!node.is_running(), "node {k} still runs");
+                ensure!(!node.is_running(), "node {k} is still running");
             }
             let (received, total) = (self.received.len(), self.case.message_count());
-            ensure!(received < total, "all messages had arrived before the kill");
+            ensure!(received < total, "all messages arrived before the kill");
             Ok(format!(
                 "{total} messages accepted, {received} received when nodes {dead:?} were killed"
             ))
@@ -208,7 +212,7 @@ impl Fault for KnownLossCase {
             ctx.hosts.heal().await?;
             let dead = self.killed_nodes(ctx);
             ctx.start(&dead)?;
-            let recipient = self.recipient.take().context("there is no recipient")?;
+            let recipient = self.recipient.take().context("no recipient was created")?;
             let options = ctx.cluster.servers().options(&recipient);
             let listener = RecordingClient::listen(&ctx.cluster.history, options, None)?;
             let received = self.receive(&listener, self.case.message_count(), HEAL_TIMEOUT);

@@ -1,7 +1,8 @@
-//! Changes of the cluster's nodes while it serves: nodes join, leave, lose their disks or their zone, and get new addresses.
+//! Membership changes under load: nodes join, leave, lose their disks or their zone, and change
+//! addresses.
 //!
-//! Each change is disturbed: another node is killed in the middle of it or, if a node is missing already, loses its
-//! connections. The cluster is created in a [race](super::bootstrap).
+//! Each change is disrupted: another node is killed in the middle of it or, if a node is already
+//! down, has its connections reset. The cluster is bootstrapped in a [race](super::bootstrap).
 
 use std::fs;
 use std::path::PathBuf;
@@ -18,21 +19,22 @@ use super::process::one_user_per_shard;
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::{TestCluster, poll_until};
 
-/// Zones of the nodes, in turn.
+/// Number of zones, assigned to nodes round-robin.
 const ZONES: u16 = 3;
-/// How many nodes join at once.
+/// Number of nodes that join concurrently.
 const CONCURRENT_JOINS: usize = 2;
-/// Limit until the replicas are placed as a change needs them.
+/// Timeout for replicas to reach the placement that a change requires.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// After the death of a node, the other two have everything that is accepted from then on. This is time for what was on its way.
+/// Time for in-flight entries to replicate after a node dies. Everything accepted later reaches
+/// both remaining nodes.
 const CATCH_UP_DELAY: Duration = Duration::from_secs(2);
-/// Distance from a node's usual port for other nodes to its new one.
+/// Offset from a node's default peer port to its new one.
 const PORT_OFFSET: u16 = 1_000;
 
-/// Settings of all nodes: an empty disk takes the place of a silent node's after 3 s.
+/// Settings for all nodes: an empty disk replaces that of an unresponsive node after 3 s.
 pub const SETTINGS: &str = "[cluster]\nreplace_after_ms = 3000\n";
 
-/// Puts each node into a zone.
+/// Assigns each node to a zone.
 pub fn prepare(cluster: &mut TestCluster, nodes: u16) {
     for k in 1..=nodes {
         cluster.local.node_mut(k).overrides_mut().toml = zone_config(k);
@@ -43,44 +45,46 @@ fn zone_config(k: u16) -> String {
     format!("[cluster]\nzone = \"zone-{}\"\n", k % ZONES)
 }
 
-/// What happens to the nodes.
+/// The kind of membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Two nodes with empty disks join at once.
+    /// Two nodes with empty disks join concurrently.
     Join,
-    /// The same, and one of them loses its disk while replicas move there.
+    /// Like `Join`, but one of them loses its disk while replicas move to it.
     JoinAndLoseDisk,
-    /// A node leaves, and its process ends.
+    /// A node leaves, and its process stops.
     Remove,
-    /// A node dies for good, and an administrator says so.
+    /// A node dies permanently, and an administrator declares it lost.
     Replace,
-    /// A node starts again on an empty disk, and takes its own place.
+    /// A node restarts on an empty disk and replaces its former self.
     LostVolume,
-    /// Two of a shard's three nodes start again on empty disks, because their volumes are not mounted. Then the volumes are back.
+    /// Two of a shard's three nodes restart on empty disks because their volumes are not mounted.
+    /// Then the volumes return.
     Unmounted,
-    /// Two of a shard's three nodes lose their disks, and an administrator recovers the shard from the third. Then they join again.
+    /// Two of a shard's three nodes lose their disks, and an administrator recovers the shard from
+    /// the third. Then they rejoin.
     ShardRecovery,
-    /// All nodes of a zone are killed.
+    /// All nodes in a zone are killed.
     ZoneLost,
-    /// A node starts again with another address for other nodes.
+    /// A node restarts with a different peer address.
     AddressChange,
 }
 
-/// A change of the cluster's nodes.
+/// A fault that changes the cluster's membership.
 #[derive(Debug)]
 pub struct MembershipChange {
     change: Change,
-    /// The nodes that it is about.
+    /// The affected nodes.
     nodes: Vec<u16>,
-    /// The id of the first of them before the change; empty for a new node.
+    /// Id of the first affected node before the change; empty for a new node.
     id: String,
-    /// The port at which other nodes reach it after [`Change::Renamed`].
+    /// The node's peer port after [`Change::AddressChange`].
     port: u16,
     is_disturbed: bool,
 }
 
 impl MembershipChange {
-    /// This change.
+    /// Creates the fault for the given change.
     #[must_use]
     pub fn new(change: Change) -> Self {
         Self {
@@ -92,13 +96,13 @@ impl MembershipChange {
         }
     }
 
-    /// Lets new nodes join, as far as there are hosts without data.
+    /// Starts up to `count` new nodes on hosts that have no data yet.
     fn join(ctx: &mut FaultContext, count: usize) -> Result<Vec<u16>> {
         let hosts = 1..=ctx.nodes();
         let is_new =
             |k: &u16| !ctx.members.contains(k) && !ctx.cluster.local.node(*k).data_dir().exists();
         let new: Vec<u16> = hosts.filter(is_new).take(count).collect();
-        ensure!(!new.is_empty(), "every host has run a node already");
+        ensure!(!new.is_empty(), "every host has already run a node");
         for k in &new {
             ctx.cluster.record_fault(format!("node {k} joins"));
             ctx.cluster.local.node_mut(*k).start()?;
@@ -107,7 +111,7 @@ impl MembershipChange {
         Ok(new)
     }
 
-    /// A node can only leave if there are more nodes than copies of a shard.
+    /// Adds a node if needed: one can leave only if there are more nodes than replicas per shard.
     async fn ensure_spare_node(ctx: &mut FaultContext) -> Result<()> {
         if ctx.members.len() > ctx.replicas {
             return Ok(());
@@ -119,9 +123,9 @@ impl MembershipChange {
         .await
     }
 
-    /// Whether these nodes hold replicas, and no replica is on its way.
+    /// Whether these nodes hold replicas and no move is in progress.
     async fn is_settled(ctx: &FaultContext, nodes: &[u16]) -> Result<bool> {
-        // A node that has just started may not answer yet.
+        // A node that has just started may not respond yet.
         let Ok(status) = ctx.cluster.admin()?.status().await else {
             return Ok(false);
         };
@@ -130,8 +134,8 @@ impl MembershipChange {
         Ok(status.moves.is_empty() && nodes.iter().all(is_in_use))
     }
 
-    /// Two nodes that have two of the three replicas of a user shard. The meta shard keeps its majority, so that it could give up
-    /// their disks.
+    /// Finds two nodes that hold two of the three replicas of a user shard. The meta shard keeps
+    /// its majority, so it would be able to give up on their disks.
     async fn find_shard_majority(ctx: &FaultContext) -> Result<Vec<u16>> {
         let status = ctx.cluster.admin()?.status().await?;
         let is_on = |shard: &Shard, k: u16| {
@@ -156,13 +160,13 @@ impl MembershipChange {
         Ok(vec![a, b])
     }
 
-    /// Where the volume of node `k` is while it is not mounted.
+    /// Returns the location of node `k`'s volume while it is unmounted.
     fn unmounted_path(ctx: &FaultContext, k: u16) -> PathBuf {
         ctx.cluster.directory().join(format!("volume-{k}"))
     }
 
-    /// Kills both nodes for good, and recovers each shard that has no majority left. The second node dies some time after the first, so
-    /// that the third one has everything that was accepted, and nothing may be lost.
+    /// Kills both nodes permanently and recovers each shard that lost its majority. The second kill
+    /// is delayed so that the third node has everything that was accepted; no message may be lost.
     async fn recover(ctx: &mut FaultContext, nodes: &[u16]) -> Result<()> {
         let status = ctx.cluster.admin()?.status().await?;
         let ids: Vec<_> = nodes.iter().map(|k| node_id(ctx, &status, *k)).collect();
@@ -184,7 +188,7 @@ impl MembershipChange {
         let lost: Vec<String> = names.collect();
         for shard in shards {
             ctx.cluster
-                .record_fault(format!("shard {shard} is recovered"));
+                .record_fault(format!("recovering shard {shard}"));
             poll_until(PLACEMENT_TIMEOUT, "a shard is recovered", async || {
                 let request = RecoverShardRequest {
                     shard,
@@ -193,7 +197,7 @@ impl MembershipChange {
                 };
                 match ctx.cluster.admin()?.recover_shard(request).await {
                     Ok(response) => Ok((!response.in_progress).then_some(())),
-                    // The nodes may count as answering for a while.
+                    // The nodes may still be considered responsive for a while.
                     Err(AdminError::Rejected(_) | AdminError::Unavailable(_)) => Ok(None),
                     Err(error) => Err(error.into()),
                 }
@@ -210,7 +214,8 @@ impl MembershipChange {
             &format!("node {k} is {state:?}"),
             async || match ctx.cluster.admin()?.set_node_state(&name, state).await {
                 Ok(_) => Ok(Some(())),
-                // A dead node may count as answering for a while, and the meta shard may have no leader.
+                // A dead node may still be considered responsive for a while, and the meta shard
+                // may have no leader.
                 Err(AdminError::Rejected(_) | AdminError::Unavailable(_)) => Ok(None),
                 Err(error) => Err(error.into()),
             },
@@ -218,7 +223,8 @@ impl MembershipChange {
         .await
     }
 
-    /// Kills another node and starts it again. If a node is missing already, the other loses its connections instead.
+    /// Kills and restarts another node. If a node is already down, resets the other node's
+    /// connections instead.
     async fn disturb(&mut self, ctx: &mut FaultContext) -> Result<()> {
         self.is_disturbed = true;
         if self.change == Change::JoinAndLoseDisk {
@@ -242,11 +248,11 @@ impl MembershipChange {
     }
 }
 
-/// The id of node `k`, if the cluster knows it.
+/// Returns the id of node `k`, if it is registered in the cluster.
 fn node_id<'s>(ctx: &FaultContext, status: &'s StatusResponse, k: u16) -> Option<&'s str> {
     let name = ctx.cluster.local.node(k).name();
     let mut nodes = status.nodes.iter();
-    // Its former self counts as lost, if its disk was.
+    // If the node lost its disk, its previous identity is listed as lost.
     let node = nodes.find(|node| node.name == name && node.state() != NodeState::Lost);
     node.map(|node| node.id.as_str())
 }
@@ -259,15 +265,17 @@ fn has_replica(status: &StatusResponse, node: &str) -> bool {
 impl Fault for MembershipChange {
     fn description(&self) -> String {
         match self.change {
-            Change::Join => "nodes join, and another one is killed meanwhile",
-            Change::JoinAndLoseDisk => "nodes join, and one of them loses its disk meanwhile",
-            Change::Remove => "a node leaves, and another one is killed meanwhile",
-            Change::Replace => "a node is dead for good and replaced",
-            Change::LostVolume => "a node starts again on an empty disk and takes its own place",
-            Change::Unmounted => "two nodes run for a while without their volumes",
-            Change::ShardRecovery => "two of a shard's three disks are lost, and it is recovered",
-            Change::ZoneLost => "kill -9 of all nodes of a zone",
-            Change::AddressChange => "a node starts again with another address",
+            Change::Join => "nodes join while another node is killed",
+            Change::JoinAndLoseDisk => "nodes join, and one of them loses its disk during the join",
+            Change::Remove => "a node leaves while another node is killed",
+            Change::Replace => "a node dies permanently and is replaced",
+            Change::LostVolume => {
+                "a node starts again on an empty disk and replaces its former self"
+            }
+            Change::Unmounted => "two nodes temporarily run without their volumes",
+            Change::ShardRecovery => "a shard loses two of its three disks and is recovered",
+            Change::ZoneLost => "kill -9 of all nodes in a zone",
+            Change::AddressChange => "a node restarts with a different peer address",
         }
         .to_owned()
     }
@@ -304,7 +312,8 @@ impl Fault for MembershipChange {
             };
             let k = self.nodes[0];
             let status = ctx.cluster.admin()?.status().await?;
-            let id = node_id(ctx, &status, k).context("the cluster does not know the node")?;
+            let id =
+                node_id(ctx, &status, k).context("the node is not registered in the cluster")?;
             self.id = id.to_owned();
             if self.change == Change::Remove {
                 ctx.cluster.record_fault(format!("node {k} leaves"));
@@ -328,7 +337,7 @@ impl Fault for MembershipChange {
                 }
                 Change::AddressChange => {
                     let mut address = node.peer_address();
-                    // The second time it gets its usual address back.
+                    // The second change restores the default address.
                     let base_config = zone_config(k);
                     if node.overrides_mut().toml == base_config {
                         address.set_port(address.port() + PORT_OFFSET);
@@ -358,12 +367,16 @@ impl Fault for MembershipChange {
             if self.change == Change::Unmounted {
                 for k in nodes {
                     let node = ctx.cluster.local.node(*k);
-                    poll_until(EFFECT_TIMEOUT, "an empty disk has to wait", async || {
-                        let response = node.get("/readyz").await;
-                        let is_waiting = response
-                            .is_ok_and(|response| response.body.contains("needs that disk"));
-                        Ok(is_waiting.then_some(()))
-                    })
+                    poll_until(
+                        EFFECT_TIMEOUT,
+                        "a node with an empty disk waits",
+                        async || {
+                            let response = node.get("/readyz").await;
+                            let is_waiting = response
+                                .is_ok_and(|response| response.body.contains("needs that disk"));
+                            Ok(is_waiting.then_some(()))
+                        },
+                    )
                     .await?;
                 }
                 return Ok(format!(
@@ -377,21 +390,21 @@ impl Fault for MembershipChange {
                     "the disks of nodes {nodes:?} are lost; recoveries: {recoveries}"
                 ));
             }
-            poll_until(EFFECT_TIMEOUT, "the change has an effect", async || {
+            poll_until(EFFECT_TIMEOUT, "the change takes effect", async || {
                 let Ok(status) = ctx.cluster.admin()?.status().await else {
                     return Ok(None);
                 };
                 let current_id = node_id(ctx, &status, k);
                 let old = status.nodes.iter().find(|node| node.id == self.id);
                 let state = old.map(|node| node.state());
-                let announcement = "this node announced its record to the meta shard";
+                let announcement = "updated this node's record in the meta shard";
                 let effect = match self.change {
                     Change::Join | Change::JoinAndLoseDisk => {
-                        current_id.map(|id| format!("node {k} belongs to the cluster as {id}"))
+                        current_id.map(|id| format!("node {k} joined the cluster as {id}"))
                     }
                     Change::LostVolume => current_id
                         .filter(|id| *id != self.id)
-                        .map(|id| format!("node {k} belongs to the cluster again, as {id}")),
+                        .map(|id| format!("node {k} rejoined the cluster as {id}")),
                     Change::AddressChange => {
                         let log = ctx.cluster.log(k)?;
                         let announced = log.lines().rev().find(|line| line.contains(announcement));
@@ -402,7 +415,7 @@ impl Fault for MembershipChange {
                     _ => match state {
                         Some(NodeState::Serving) => None,
                         Some(state) => Some(format!("node {k} is {state:?}")),
-                        None => Some(format!("node {k} has left already")),
+                        None => Some(format!("node {k} has already left")),
                     },
                 };
                 Ok(effect)

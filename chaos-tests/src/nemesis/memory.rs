@@ -1,4 +1,5 @@
-//! A node that may allocate hardly any more memory. It goes on within the limit, or the kernel kills it.
+//! Leaves a node almost no memory to allocate. It either keeps running within the limit or is
+//! OOM-killed.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,10 +10,10 @@ use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::hosts::sandbox;
 use crate::test_cluster::poll_until;
 
-/// Memory that the node may take in addition, including its share of the page cache.
+/// Additional memory that the node may use, including its share of the page cache.
 const HEADROOM_BYTES: u64 = 8 << 20;
 
-/// A control group with a memory limit, into which a node is moved.
+/// Moves a node into a cgroup with a memory limit.
 #[derive(Debug, Default)]
 pub struct MemoryLimit {
     node: u16,
@@ -20,41 +21,42 @@ pub struct MemoryLimit {
 }
 
 impl MemoryLimit {
-    /// Moves the node out of the control group, if it still runs, and removes the group. Fails while the kernel still cleans
-    /// up a process that it killed in the group; the caller may try again.
+    /// Moves the node out of the cgroup, if it is still running, and removes the cgroup. Fails
+    /// while the kernel is still cleaning up an OOM-killed process; the caller may retry.
     fn remove_limit(&mut self) -> Result<()> {
         let Some(cgroup) = &self.cgroup else {
             return Ok(());
         };
         let pids = fs::read_to_string(cgroup.join("cgroup.procs"))?;
         for pid in pids.lines() {
-            // The process may end at this moment.
+            // The process may exit concurrently.
             let _ = fs::write(sandbox::memory_cgroup_root().join("cgroup.procs"), pid);
         }
-        fs::remove_dir(cgroup).with_context(|| format!("removing {}", cgroup.display()))?;
+        fs::remove_dir(cgroup).with_context(|| format!("failed to remove {}", cgroup.display()))?;
         self.cgroup = None;
         Ok(())
     }
 
     fn read_counter(&self, file: &str) -> Result<u64> {
-        let cgroup = self.cgroup.as_ref().context("there is no memory limit")?;
+        let cgroup = self.cgroup.as_ref().context("no memory limit is active")?;
         let text = fs::read_to_string(cgroup.join(file))?;
         text.trim()
             .parse()
-            .context("the file of the control group holds no number")
+            .context("the cgroup file does not contain a number")
     }
 }
 
 impl Drop for MemoryLimit {
     fn drop(&mut self) {
-        // Only needed after a failure. The outer process removes what cannot be removed here.
+        // Only needed after a failure. The parent process cleans up anything that cannot be removed
+        // here.
         let _ = self.remove_limit();
     }
 }
 
 impl Fault for MemoryLimit {
     fn description(&self) -> String {
-        format!("memory limit: {} MiB more", HEADROOM_BYTES >> 20)
+        format!("memory limited to {} MiB of headroom", HEADROOM_BYTES >> 20)
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -69,7 +71,8 @@ impl Fault for MemoryLimit {
             ctx.cluster
                 .record_fault(format!("memory limit on node {}", self.node));
             let cgroup = sandbox::memory_cgroup_root().join(sandbox::cgroup_name());
-            fs::create_dir(&cgroup).with_context(|| format!("making {}", cgroup.display()))?;
+            fs::create_dir(&cgroup)
+                .with_context(|| format!("failed to create {}", cgroup.display()))?;
             self.cgroup = Some(cgroup.clone());
             fs::write(
                 cgroup.join("memory.limit_in_bytes"),
@@ -93,12 +96,12 @@ impl Fault for MemoryLimit {
             let hits = hit.await?;
             let is_running = ctx.cluster.local.node_mut(self.node).is_running();
             let state = if is_running {
-                "it still runs"
+                "it is still running"
             } else {
-                "the kernel killed it"
+                "it was OOM-killed"
             };
             Ok(format!(
-                "node {} reached its memory limit {hits} times; {state}",
+                "node {} hit its memory limit {hits} times; {state}",
                 self.node
             ))
         })

@@ -1,7 +1,8 @@
-//! Faults: each one is injected, proves its effect, and is healed.
+//! The nemesis: faults that are injected, verified to have an effect, and healed.
 //!
-//! A fault without effect is an error, and so is a fault that the hosts cannot inject: no fault is skipped. The victims are
-//! drawn from the run's seed, so that a seed repeats a run as far as real processes allow.
+//! No fault is ever skipped: it is an error if a fault has no effect or the hosts cannot inject it.
+//! Targets are chosen from the run's seed, so a seed reproduces a run as far as real processes
+//! allow.
 
 pub mod backup;
 pub mod bootstrap;
@@ -36,46 +37,46 @@ use rand::seq::SliceRandom as _;
 use crate::hosts::{Hosts, PACKET_BYTES, ProbeResult};
 use crate::test_cluster::{TestCluster, poll_until};
 
-/// Time-out of a probe packet, on a link that must be whole and on one that must be cut.
+/// Timeout for a probe packet, whether the link is expected to be up or down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const PROBE_PACKETS: usize = 10;
-/// Limit for an effect to show: a new leader, a dead process.
+/// Timeout for a fault's effect to appear, such as a new leader or a dead process.
 pub(crate) const EFFECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Limit until every shard has all its replicas again.
+/// Timeout for every shard to be fully replicated again.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(90);
-/// Directory in which a node keeps its damaged store until its rebuild is complete.
+/// Directory in which a node keeps its corrupt store until the rebuild completes.
 const QUARANTINE_DIR: &str = "store.damaged";
-/// How many times `wait_whole` starts nodes that ended by themselves.
+/// Maximum number of times that `wait_healthy` restarts nodes that exited on their own.
 const RESTARTS_MAX: usize = 4;
 
-/// The cluster under test and the faults' shared state.
+/// The cluster under test and the state shared by all faults.
 #[derive(Debug)]
 pub struct FaultContext {
     /// The cluster.
     pub cluster: TestCluster,
-    /// Hosts and links that the nodes run on.
+    /// The hosts and links that the nodes run on.
     pub hosts: Hosts,
-    /// Random numbers, seeded by the run.
+    /// Random number generator, seeded by the run.
     pub rng: StdRng,
-    /// Users of the workload, to look up the leaders of their shards.
+    /// Workload users, for looking up the leaders of their shards.
     pub users: Vec<String>,
-    /// Nodes that an active fault has struck. Other faults leave them alone.
+    /// Nodes affected by an active fault. Other faults avoid them.
     pub faulted: Vec<u16>,
-    /// The nodes of the cluster. Other hosts have no node yet, or one that has left.
+    /// Current cluster members. The nodes on other hosts have not joined yet or have left.
     pub members: Vec<u16>,
-    /// Replicas of each shard.
+    /// Replication factor.
     pub replicas: usize,
-    /// The node whose disk is damaged, once there is one. Damage may stay undetected until it is read. With a second damaged
-    /// node a shard could lose its majority.
+    /// The node whose disk has been corrupted, if any. Corruption can stay latent until the data is
+    /// read, so corrupting a second node could cost a shard its majority.
     pub bad_disk_node: Option<u16>,
 }
 
-/// A step of a fault.
+/// The future returned by each phase of a fault.
 pub type FaultFuture<'a, T = ()> = LocalBoxFuture<'a, Result<T>>;
 
-/// A fault that can be injected, proved and healed.
+/// A fault that can be injected, verified and healed.
 pub trait Fault {
-    /// Description of the fault.
+    /// Returns a description of the fault.
     fn description(&self) -> String;
 
     /// Whether a majority of every shard's replicas stays up and connected.
@@ -83,13 +84,14 @@ pub trait Fault {
         true
     }
 
-    /// Whether the cluster repairs the damage by itself as soon as it detects it. Such a fault lasts until the cluster is
-    /// whole, not for a set time.
+    /// Whether the cluster repairs the fault automatically once it detects it. Such a fault lasts
+    /// until the cluster is healthy, not for a fixed time.
     fn is_self_healing(&self) -> bool {
         false
     }
 
-    /// Nodes that no other fault may strike until this one is healed. Known once it is injected.
+    /// Returns the nodes that no other fault may target until this one is healed. Valid after
+    /// injection.
     fn targets(&self) -> Vec<u16> {
         Vec::new()
     }
@@ -97,38 +99,39 @@ pub trait Fault {
     /// Injects the fault.
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a>;
 
-    /// Proves that the fault has an effect, and returns the evidence.
+    /// Verifies that the fault has an effect, and returns the evidence.
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String>;
 
-    /// Called repeatedly while the fault lasts. Returns true when the fault has completed all its steps.
+    /// Called repeatedly while the fault is active. Returns true once the fault has completed all
+    /// its steps.
     fn advance<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async { Ok(true) })
     }
 
-    /// Removes the fault. The caller waits until the cluster has recovered.
+    /// Heals the fault. The caller waits for the cluster to recover.
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a>;
 }
 
 impl FaultContext {
-    /// How many hosts for nodes there are.
+    /// Returns the number of node hosts.
     #[must_use]
     pub fn nodes(&self) -> u16 {
         self.hosts.nodes()
     }
 
-    /// How many nodes may be missing while every shard keeps its majority.
+    /// Returns the number of nodes that can be down while every shard keeps its majority.
     #[must_use]
     pub fn minority(&self) -> u16 {
         (self.replicas as u16 - 1) / 2
     }
 
-    /// Any node that no other fault has struck.
+    /// Picks a random node that no other fault affects.
     pub fn random_node(&mut self) -> u16 {
         let candidates = self.members_except(&self.faulted);
         candidates[self.rng.random_range(0..candidates.len())]
     }
 
-    /// `count` different nodes that no other fault has struck, in random order.
+    /// Picks `count` distinct nodes that no other fault affects, in random order.
     pub fn random_nodes(&mut self, count: u16) -> Vec<u16> {
         let mut nodes = self.members_except(&self.faulted);
         while nodes.len() > usize::from(count) {
@@ -139,39 +142,39 @@ impl FaultContext {
         nodes
     }
 
-    /// The node whose disk may be damaged: drawn once, then the same for the whole run. Never node 1, which holds the
-    /// administrator's token.
+    /// Returns the node whose disk may be corrupted, chosen once per run. Never node 1, which holds
+    /// the admin token.
     ///
     /// # Errors
-    /// When another fault has struck that node.
+    /// Fails if another fault affects that node.
     pub fn bad_disk_node(&mut self) -> Result<u16> {
         let mut nodes = self.random_nodes(self.nodes());
         nodes.retain(|node| *node != 1 && self.bad_disk_node.is_none_or(|bad| bad == *node));
         let node = nodes
             .pop()
-            .context("another fault has struck the node with the damaged disk")?;
+            .context("another fault affects the node with the corrupt disk")?;
         self.bad_disk_node = Some(node);
         Ok(node)
     }
 
-    /// All nodes of the cluster except these.
+    /// Returns all cluster members except the given nodes.
     #[must_use]
     pub fn members_except(&self, nodes: &[u16]) -> Vec<u16> {
         let members = self.members.iter().copied();
         members.filter(|node| !nodes.contains(node)).collect()
     }
 
-    /// A node that leads a shard and that no other fault has struck, with a user of that shard.
+    /// Picks a shard leader that no other fault affects, and returns it with a user of that shard.
     ///
     /// # Errors
-    /// When no such leader is found in time.
+    /// Fails if no such leader is found in time.
     pub async fn random_leader(&mut self) -> Result<(u16, String)> {
         let index = self.rng.random_range(0..self.users.len());
         let mut users = self.users.clone();
         users.rotate_left(index);
         poll_until(
             EFFECT_TIMEOUT,
-            "a leader that no other fault has struck",
+            "a leader that no other fault affects",
             async || {
                 for user in &users {
                     let leader = self.cluster.leader_of(user).await?;
@@ -188,17 +191,17 @@ impl FaultContext {
     /// Sends a few probe packets over a link.
     ///
     /// # Errors
-    /// When they cannot be sent.
+    /// Fails if the packets cannot be sent.
     pub async fn probe(&self, from: u16, to: u16) -> Result<ProbeResult> {
         self.hosts
             .probe(from, to, PROBE_PACKETS, PACKET_BYTES, PROBE_TIMEOUT)
             .await
     }
 
-    /// Checks that no packet passes from one host to the other.
+    /// Verifies that no packet gets from one host to the other.
     ///
     /// # Errors
-    /// When a packet arrives.
+    /// Fails if a packet arrives.
     pub async fn verify_link_down(&self, from: u16, to: u16) -> Result<()> {
         let result = self.probe(from, to).await?;
         ensure!(
@@ -210,10 +213,10 @@ impl FaultContext {
         Ok(())
     }
 
-    /// Checks that every packet passes from one host to the other.
+    /// Verifies that every packet gets from one host to the other.
     ///
     /// # Errors
-    /// When a packet is lost.
+    /// Fails if a packet is lost.
     pub async fn verify_link_up(&self, from: u16, to: u16) -> Result<()> {
         let result = self.probe(from, to).await?;
         ensure!(
@@ -225,10 +228,10 @@ impl FaultContext {
         Ok(())
     }
 
-    /// Checks that every link between nodes and clients is whole.
+    /// Verifies that all links between nodes and clients are up.
     ///
     /// # Errors
-    /// When a packet is lost on any link.
+    /// Fails if a packet is lost on any link.
     pub async fn verify_all_links_up(&self) -> Result<()> {
         for from in 0..=self.nodes() {
             for to in (0..=self.nodes()).filter(|to| *to != from) {
@@ -238,16 +241,17 @@ impl FaultContext {
         Ok(())
     }
 
-    /// Waits until a node outside `than` leads the user's shard, as seen by the nodes outside `than`.
+    /// Waits until a node outside `excluded` leads the user's shard, as seen by the nodes outside
+    /// `excluded`.
     ///
     /// # Errors
-    /// When there is no such leader in time.
+    /// Fails if there is no such leader in time.
     pub async fn wait_other_leader(&self, user: &str, excluded: &[u16]) -> Result<u16> {
         let shard = self.cluster.shard_of(user);
         let description = format!("a leader of shard {shard} outside nodes {excluded:?}");
         poll_until(EFFECT_TIMEOUT, &description, async || {
             for k in self.members_except(excluded) {
-                // A node that has just joined the majority may not answer yet.
+                // A node that has just joined the majority may not respond yet.
                 if let Ok(Some(leader)) = self.cluster.leader_seen_by(k, shard).await
                     && !excluded.contains(&leader)
                 {
@@ -259,25 +263,26 @@ impl FaultContext {
         .await
     }
 
-    /// Starts those of these nodes that do not run. Does not wait until they are ready.
+    /// Starts any of the given nodes that are not running. Does not wait for them to become ready.
     ///
     /// # Errors
-    /// When a process does not start.
+    /// Fails if a process cannot be started.
     pub fn start(&mut self, nodes: &[u16]) -> Result<()> {
         for k in nodes {
             let node = self.cluster.local.node_mut(*k);
             if !node.is_running() {
-                node.start().context("after the heal")?;
+                node.start()
+                    .context("failed to start a node after healing")?;
             }
         }
         Ok(())
     }
 
-    /// Waits until every node is ready and every shard has all its replicas, each with a vote. Restarts a node that ends
-    /// meanwhile because it finds damage on its disk, as a service manager would.
+    /// Waits until every node is ready and every shard has all its replicas as voters. Like a
+    /// service manager, restarts any node that exits because it detects disk corruption.
     ///
     /// # Errors
-    /// When the cluster is not whole in time.
+    /// Fails if the cluster does not become healthy in time.
     pub async fn wait_healthy(&mut self) -> Result<()> {
         let mut restarts_left = RESTARTS_MAX;
         loop {
@@ -288,12 +293,12 @@ impl FaultContext {
                 }
                 restarts_left -= 1;
                 self.cluster
-                    .record_fault(format!("nodes {stopped:?} ended and are started again"));
+                    .record_fault(format!("restarting nodes {stopped:?}, which exited"));
                 self.start(&stopped)?;
             }
-            let description = "every shard has all its replicas, and no node keeps a damaged store";
+            let description = "every shard is fully replicated and no node has a corrupt store";
             let healthy = poll_until(HEALTHY_TIMEOUT, description, async || {
-                // A node may find damage only now, and end.
+                // A node may detect corruption and exit only now.
                 if !self.stopped_nodes().is_empty() {
                     return Ok(Some(false));
                 }
@@ -312,7 +317,7 @@ impl FaultContext {
         Ok(())
     }
 
-    /// Nodes of the cluster that do not run.
+    /// Returns the cluster members that are not running.
     fn stopped_nodes(&mut self) -> Vec<u16> {
         let mut stopped = self.members.clone();
         stopped.retain(|k| !self.cluster.local.node_mut(*k).is_running());

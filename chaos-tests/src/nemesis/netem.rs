@@ -1,4 +1,4 @@
-//! Bad links: packets are lost, delayed, reordered, or dropped for lack of bandwidth.
+//! Degraded links: packet loss, delay, reordering, and limited bandwidth.
 
 use std::time::Duration;
 
@@ -8,26 +8,26 @@ use rand::Rng as _;
 use super::{Fault, FaultContext, FaultFuture};
 use crate::hosts::{CLIENTS, Delay, PACKET_BYTES};
 
-/// Number of probe packets: enough to measure a loss of 1%.
+/// Number of probe packets, enough to measure 1% loss.
 const LOSS_PACKETS: usize = 2_000;
 const LOSS_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Size of the probe packets that measure bandwidth.
 const BANDWIDTH_PROBE_BYTES: usize = 1_000;
-/// Number of probe packets: enough for some to overtake others.
+/// Number of probe packets, enough for some to be reordered.
 const DELAY_PACKETS: usize = 100;
-/// Time-out of a delayed probe packet on a busy machine.
+/// Timeout for a delayed probe packet on a busy machine.
 const DELAY_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Random loss of packets to every node.
+/// Randomly drops packets to every node.
 #[derive(Clone, Copy, Debug)]
 pub struct PacketLoss {
-    /// Packets lost, in percent.
+    /// Packet loss, in percent.
     pub percent: u8,
 }
 
 impl Fault for PacketLoss {
     fn description(&self) -> String {
-        format!("{}% of all packets to nodes lost", self.percent)
+        format!("{}% packet loss to all nodes", self.percent)
     }
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
@@ -53,7 +53,7 @@ impl Fault for PacketLoss {
                 let lost = result.lost_percent();
                 ensure!(
                     lost > expected / 3.0 && lost < expected * 2.0 + 2.0,
-                    "host {to} loses {lost:.1}%, not {expected}%"
+                    "packet loss to host {to} is {lost:.1}%, expected {expected}%"
                 );
                 evidence.push(format!("{lost:.1}%"));
             }
@@ -66,7 +66,7 @@ impl Fault for PacketLoss {
     }
 }
 
-/// Delayed packets to every node. They also overtake each other.
+/// Delays packets to every node, which also reorders them.
 #[derive(Clone, Copy, Debug)]
 pub struct PacketDelay {
     /// The range of the delay.
@@ -114,10 +114,10 @@ impl Fault for PacketDelay {
                 );
                 ensure!(
                     spread.is_zero() || result.reordered_count() > 0,
-                    "no packet to host {to} overtook another"
+                    "no packet to host {to} was reordered"
                 );
                 evidence.push(format!(
-                    "{fastest:?} to {slowest:?}, {} of {} overtaken",
+                    "{fastest:?} to {slowest:?}, {} of {} reordered",
                     result.reordered_count(),
                     result.sent
                 ));
@@ -131,7 +131,7 @@ impl Fault for PacketDelay {
     }
 }
 
-/// Limited bandwidth to every node.
+/// Limits the bandwidth to every node.
 #[derive(Clone, Copy, Debug)]
 pub struct BandwidthLimit {
     /// Bandwidth to each node, in bits per second.
@@ -141,7 +141,7 @@ pub struct BandwidthLimit {
 impl Fault for BandwidthLimit {
     fn description(&self) -> String {
         format!(
-            "bandwidth of {} kbit/s to each node",
+            "bandwidth to each node limited to {} kbit/s",
             self.bits_per_second / 1000
         )
     }
@@ -160,7 +160,7 @@ impl Fault for BandwidthLimit {
         Box::pin(async move {
             let mut evidence = Vec::new();
             for to in 1..=ctx.nodes() {
-                // A burst that is far larger than the bandwidth: some packets must be dropped.
+                // The burst far exceeds the bandwidth, so some packets must be dropped.
                 let result = ctx
                     .hosts
                     .probe(
@@ -191,7 +191,7 @@ impl Fault for BandwidthLimit {
 }
 
 async fn heal_links(ctx: &mut FaultContext) -> Result<()> {
-    ctx.cluster.record_fault("all links whole");
+    ctx.cluster.record_fault("all links healed");
     ctx.hosts.heal().await?;
     ctx.verify_all_links_up().await
 }

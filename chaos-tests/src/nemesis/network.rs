@@ -1,38 +1,38 @@
-//! Partitions, flapping links and connection resets.
+//! Network partitions, flapping links and connection resets.
 //!
-//! Clients still reach every node, so they also try nodes on the minority side of a partition.
+//! Clients can still reach every node, so they also try nodes on the minority side of a partition.
 
 use anyhow::{Context as _, Result, ensure};
 
 use super::{Fault, FaultContext, FaultFuture};
 
-/// The shape of a partition.
+/// The topology of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartitionKind {
     /// A majority and a minority cannot reach each other.
     MajorityMinority,
-    /// A leader cannot reach any other node, nor be reached.
+    /// A leader can neither reach nor be reached by any other node.
     IsolateLeader,
     /// Packets from a leader to other nodes are dropped. Packets to the leader arrive.
     OneWayOut,
     /// Packets from other nodes to a leader are dropped. Packets from the leader arrive.
     OneWayIn,
-    /// Two halves that cannot reach each other, and one node that reaches both.
+    /// Two halves cannot reach each other, but one node reaches both.
     Bridge,
 }
 
-/// A partition that stays until it is healed.
+/// A partition that lasts until it is healed.
 #[derive(Debug)]
 pub struct Partition {
     kind: PartitionKind,
-    /// Every cut link: from, to.
+    /// Blocked links, as (from, to) pairs.
     blocked_links: Vec<(u16, u16)>,
-    /// The leader that was cut off, and a user whose shard it led.
+    /// The isolated leader, and a user whose shard it led.
     isolated_leader: Option<(u16, String)>,
 }
 
 impl Partition {
-    /// A partition of this shape.
+    /// Creates a partition of the given kind.
     #[must_use]
     pub fn new(kind: PartitionKind) -> Self {
         Self {
@@ -46,7 +46,7 @@ impl Partition {
         self.blocked_links.clear();
         match self.kind {
             PartitionKind::MajorityMinority => {
-                // Nodes that another fault has struck belong to the minority.
+                // Nodes affected by another fault go on the minority side.
                 let mut minority = ctx.faulted.clone();
                 minority.extend(ctx.random_nodes(ctx.minority()));
                 minority.truncate(ctx.minority().into());
@@ -85,14 +85,14 @@ impl Partition {
 
     async fn apply(&self, ctx: &mut FaultContext) -> Result<()> {
         ctx.cluster
-            .record_fault(format!("cut {:?}", self.blocked_links));
+            .record_fault(format!("links blocked: {:?}", self.blocked_links));
         for (from, to) in &self.blocked_links {
             ctx.hosts.block(*from, *to).await?;
         }
         Ok(())
     }
 
-    /// Checks that every cut link is dead and every other link is whole.
+    /// Verifies that every blocked link is down and every other link is up.
     async fn verify_links(&self, ctx: &FaultContext) -> Result<String> {
         for from in 0..=ctx.nodes() {
             for to in (0..=ctx.nodes()).filter(|to| *to != from) {
@@ -104,7 +104,7 @@ impl Partition {
             }
         }
         Ok(format!(
-            "no probe packet passed on {} cut one-way links; all passed on the other links",
+            "no probe packet crossed the {} blocked one-way links; all crossed the other links",
             self.blocked_links.len()
         ))
     }
@@ -114,9 +114,9 @@ impl Fault for Partition {
     fn description(&self) -> String {
         match self.kind {
             PartitionKind::MajorityMinority => "partition into a majority and a minority",
-            PartitionKind::IsolateLeader => "a leader isolated from all other nodes",
-            PartitionKind::OneWayOut => "one-way cut: packets from a leader are dropped",
-            PartitionKind::OneWayIn => "one-way cut: packets to a leader are dropped",
+            PartitionKind::IsolateLeader => "leader isolated from all other nodes",
+            PartitionKind::OneWayOut => "asymmetric partition: packets from a leader are dropped",
+            PartitionKind::OneWayIn => "asymmetric partition: packets to a leader are dropped",
             PartitionKind::Bridge => "bridge: only one node reaches both sides",
         }
         .to_owned()
@@ -144,21 +144,21 @@ impl Fault for Partition {
             };
             let new_leader = ctx.wait_other_leader(user, &[*leader]).await?;
             Ok(format!(
-                "{links}; node {new_leader} leads a shard that node {leader} led"
+                "{links}; node {new_leader} took over a shard from node {leader}"
             ))
         })
     }
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            ctx.cluster.record_fault("all links whole");
+            ctx.cluster.record_fault("all links healed");
             ctx.hosts.heal().await?;
             ctx.verify_all_links_up().await
         })
     }
 }
 
-/// A leader whose links are cut and restored repeatedly.
+/// Repeatedly isolates and reconnects a leader.
 #[derive(Debug)]
 pub struct Flapping {
     partition: Partition,
@@ -177,10 +177,10 @@ impl Default for Flapping {
 }
 
 impl Flapping {
-    /// Cuts whole links or restores cut ones, and checks the result.
+    /// Blocks the links if they are up, or heals them if they are down, and verifies the result.
     async fn toggle(&mut self, ctx: &mut FaultContext) -> Result<()> {
         if self.is_partitioned {
-            ctx.cluster.record_fault("all links whole");
+            ctx.cluster.record_fault("all links healed");
             ctx.hosts.heal().await?;
         } else {
             self.partition.apply(ctx).await?;
@@ -191,7 +191,7 @@ impl Flapping {
             .partition
             .blocked_links
             .first()
-            .context("no link is chosen")?;
+            .context("no link was chosen")?;
         if self.is_partitioned {
             ctx.verify_link_down(from, to).await
         } else {
@@ -221,7 +221,7 @@ impl Fault for Flapping {
             self.toggle(ctx).await?;
             self.toggle(ctx).await?;
             Ok(format!(
-                "links cut or restored {} times, each checked by probe packets",
+                "links toggled {} times, each verified with probe packets",
                 self.toggles
             ))
         })
@@ -236,14 +236,14 @@ impl Fault for Flapping {
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            ctx.cluster.record_fault("all links whole");
+            ctx.cluster.record_fault("all links healed");
             ctx.hosts.heal().await?;
             ctx.verify_all_links_up().await
         })
     }
 }
 
-/// Resets every connection of a random node, to nodes and clients, repeatedly.
+/// Repeatedly resets all peer and client connections of a random node.
 #[derive(Debug, Default)]
 pub struct ConnectionResets {
     rounds: usize,

@@ -1,4 +1,4 @@
-//! Processes that are killed, paused, or restarted one after the other.
+//! Process faults: kills, pauses and rolling restarts.
 
 use std::fs;
 use std::time::Duration;
@@ -10,25 +10,26 @@ use crate::history::Event;
 use crate::nemesis::EFFECT_TIMEOUT;
 use crate::test_cluster::poll_until;
 
-/// How many leaders are tried until one still leads its shards after they have been looked up.
+/// Maximum number of attempts to find a leader that still leads its shards once they have been
+/// looked up.
 const LEADER_ATTEMPTS_MAX: usize = 20;
-/// Limit for a node to drain and stop after SIGTERM.
+/// Timeout for a node to drain and exit after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Which nodes a kill strikes.
+/// The nodes to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KillTarget {
-    /// Any node.
+    /// A random node.
     One,
     /// A node that leads a shard.
     Leader,
-    /// As many nodes as every shard can lose.
+    /// As many nodes as every shard can tolerate losing.
     Minority,
     /// Every node.
     All,
 }
 
-/// Kills nodes with SIGKILL. The heal starts them again.
+/// Kills nodes with SIGKILL. Healing restarts them.
 #[derive(Debug)]
 pub struct Kill {
     target: KillTarget,
@@ -37,7 +38,7 @@ pub struct Kill {
 }
 
 impl Kill {
-    /// A kill of these nodes.
+    /// Creates a kill of the given target.
     #[must_use]
     pub fn new(target: KillTarget) -> Self {
         Self {
@@ -109,9 +110,9 @@ impl Fault for Kill {
                     "process {pid} of node {k} still exists"
                 );
                 let response = ctx.cluster.local.node(*k).get("/healthz").await;
-                ensure!(response.is_err(), "node {k} still answers");
+                ensure!(response.is_err(), "node {k} still responds");
             }
-            Ok(format!("processes {:?} are gone", self.pids))
+            Ok(format!("processes {:?} no longer exist", self.pids))
         })
     }
 
@@ -120,8 +121,8 @@ impl Fault for Kill {
     }
 }
 
-/// Sends SIGSTOP to a node that leads a shard, and SIGCONT after other nodes have taken over its shards. The node then
-/// resumes with leaderships that it has lost.
+/// Sends SIGSTOP to a shard leader, then SIGCONT once other nodes have taken over its shards. The
+/// node resumes as a stale leader.
 #[derive(Debug, Default)]
 pub struct PauseLeader {
     node: Option<u16>,
@@ -129,7 +130,7 @@ pub struct PauseLeader {
 
 impl Fault for PauseLeader {
     fn description(&self) -> String {
-        "pause of a leader for longer than the election time-out".to_owned()
+        "leader paused for longer than the election timeout".to_owned()
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -175,7 +176,8 @@ impl Fault for PauseLeader {
     }
 }
 
-/// A node that leads shards with users, and those shards. Leaderships may move during the look-up.
+/// Finds a node that leads shards with users, and returns it with those shards. Leadership may move
+/// during the lookup.
 async fn find_leader_with_shards(ctx: &mut FaultContext) -> Result<(u16, Vec<u32>)> {
     for _ in 0..LEADER_ATTEMPTS_MAX {
         let (leader, _) = ctx.random_leader().await?;
@@ -189,10 +191,10 @@ async fn find_leader_with_shards(ctx: &mut FaultContext) -> Result<(u16, Vec<u32
             return Ok((leader, led));
         }
     }
-    bail!("no node kept its leaderships during the look-up")
+    bail!("no node remained leader during the lookup")
 }
 
-/// One user of each shard that has users.
+/// Returns one user for each shard that has users.
 pub(super) fn one_user_per_shard(ctx: &FaultContext) -> Vec<String> {
     let mut shards = std::collections::BTreeMap::new();
     for user in &ctx.users {
@@ -201,7 +203,7 @@ pub(super) fn one_user_per_shard(ctx: &FaultContext) -> Vec<String> {
     shards.into_values().collect()
 }
 
-/// Stops every node in turn with SIGTERM and starts it again, as an upgrade does.
+/// Stops each node in turn with SIGTERM and restarts it, as an upgrade does.
 #[derive(Debug, Default)]
 pub struct RollingRestart {
     remaining: Vec<u16>,
@@ -218,7 +220,7 @@ impl RollingRestart {
         let before = node.pid();
         let status = node.terminate(DRAIN_TIMEOUT).await?;
         if !status.success() {
-            bail!("node {k} ended with an error after SIGTERM: {status}");
+            bail!("node {k} exited with an error after SIGTERM: {status}");
         }
         ctx.cluster.restart(k).await?;
         let after = ctx.cluster.local.node(k).pid();
@@ -270,7 +272,7 @@ impl Fault for RollingRestart {
     }
 }
 
-/// The process state in `/proc`, one letter; `None` when the process is gone.
+/// Returns the one-letter process state from `/proc`, or `None` if the process no longer exists.
 fn process_state(pid: u32) -> Result<Option<char>> {
     match fs::read_to_string(format!("/proc/{pid}/stat")) {
         Ok(stat) => {
@@ -279,7 +281,7 @@ fn process_state(pid: u32) -> Result<Option<char>> {
                 .and_then(|(_, rest)| rest.chars().next());
             state
                 .map(Some)
-                .context("/proc gives no state for the process")
+                .context("/proc reports no state for the process")
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error.into()),

@@ -1,7 +1,8 @@
-//! Slow syncs on all nodes at once, while a leader is killed.
+//! Slows down syncs on all nodes while a leader is killed.
 //!
-//! Votes are synced, so each election takes several slow syncs. A node built with the feature `failpoints` reads from a file,
-//! at each sync, how long to delay it (`roost_base::failpoints::sync_delay`).
+//! Votes are synced, so each election involves several slow syncs. A node built with the
+//! `failpoints` feature reads the delay from a file on every sync
+//! (`roost_base::failpoints::sync_delay`).
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,16 +13,17 @@ use super::process::{Kill, KillTarget};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::{TestCluster, poll_until};
 
-/// Delay of each sync: longer than openraft waits for a vote.
+/// Delay added to each sync, longer than openraft's vote timeout.
 const DELAY_MS: u64 = 250;
-/// Metrics of the node: total duration of its syncs, and their number.
+/// Node metrics for the total duration and the number of syncs.
 const SYNC_SECONDS_METRIC: &str = "roost_storage_sync_latency_seconds_sum";
 const SYNC_COUNT_METRIC: &str = "roost_storage_sync_latency_seconds_count";
 
-/// Lets all nodes read the delay of their syncs from a file, before they start. The delay begins at 0.
+/// Configures all nodes to read their sync delay from a file. Call this before they start. The
+/// initial delay is 0.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn prepare(cluster: &mut TestCluster) -> Result<()> {
     set_delay(cluster, 0)?;
     let file = delay_file(cluster);
@@ -43,7 +45,7 @@ fn delay_file(cluster: &TestCluster) -> PathBuf {
     cluster.directory().join("sync-delay")
 }
 
-/// See the module.
+/// Delays syncs on all nodes, then kills a leader.
 #[derive(Debug)]
 pub struct SlowSyncs {
     kill: Kill,
@@ -89,7 +91,7 @@ impl Fault for SlowSyncs {
                 ctx.wait_other_leader(user, &dead).await?;
             }
             Ok(format!(
-                "all nodes measure syncs of over {DELAY_MS} ms; {killed}; other nodes lead"
+                "all nodes report syncs of over {DELAY_MS} ms; {killed}; other nodes took over"
             ))
         })
     }
@@ -119,7 +121,7 @@ async fn wait_for_slow_syncs(ctx: &FaultContext, k: u16) -> Result<()> {
         Ok((seconds, syncs))
     };
     let (seconds, syncs) = read().await?;
-    let description = format!("node {k} measures slow syncs");
+    let description = format!("node {k} reports slow syncs");
     poll_until(EFFECT_TIMEOUT, &description, async || {
         let (seconds_now, syncs_now) = read().await?;
         let count = syncs_now - syncs;
@@ -127,5 +129,5 @@ async fn wait_for_slow_syncs(ctx: &FaultContext, k: u16) -> Result<()> {
         Ok(is_slow.then_some(()))
     })
     .await
-    .context("its metrics do not show them; is the node built with the feature `failpoints`?")
+    .context("the metrics show no slow syncs; was the node built with the `failpoints` feature?")
 }

@@ -1,5 +1,5 @@
-//! Snapshots that are damaged in transit. TLS must end the connection, so that no replica gets damaged data, and the leader
-//! must send them again.
+//! Corrupts snapshots in transit. TLS must close the connection so that no replica receives corrupt
+//! data, and the leader must resend them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +11,19 @@ use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::hosts::{CorruptionKind, Corruptor};
 use crate::test_cluster::poll_until;
 
-/// How many snapshots are damaged.
+/// Number of snapshots to corrupt.
 const CORRUPTIONS: usize = 3;
-/// How long the node is down at first: longer than the others keep log entries for it. Each further attempt takes longer, until
-/// the node needs a snapshot.
+/// Initial downtime of the node, longer than the others retain log entries for it. It grows with
+/// each attempt until the node needs a snapshot.
 const DOWNTIME: Duration = Duration::from_secs(24);
 const ATTEMPTS_MAX: u32 = 4;
-/// Limit for a snapshot to begin after the node is ready. A ready node is hardly behind.
+/// Timeout for a snapshot to start after the node is ready. A ready node is almost caught up.
 const SNAPSHOT_START_TIMEOUT: Duration = Duration::from_secs(3);
 const REJECTED_METRIC: &str = "roost_raft_rejected_snapshots_total";
 const INSTALLED_METRIC: &str = "roost_raft_installed_snapshots_total";
 
-/// A node that was down until the others had purged the log entries it lacks. It gets damaged snapshots when it comes back.
+/// Keeps a node down until the others have purged the log entries that it is missing, then corrupts
+/// the snapshots sent to it.
 #[derive(Debug)]
 pub struct SnapshotCorruption {
     kind: CorruptionKind,
@@ -31,7 +32,7 @@ pub struct SnapshotCorruption {
 }
 
 impl SnapshotCorruption {
-    /// Snapshots damaged in this way.
+    /// Creates the fault with the given kind of corruption.
     #[must_use]
     pub fn new(kind: CorruptionKind) -> Self {
         Self {
@@ -41,14 +42,14 @@ impl SnapshotCorruption {
         }
     }
 
-    /// How many snapshots were damaged so far.
+    /// Returns the number of snapshots corrupted so far.
     fn corrupted_count(&self) -> usize {
         self.corruptor
             .as_ref()
             .map_or(0, |corruptor| corruptor.applied())
     }
 
-    /// Kills the node, waits, and starts it. Returns whether a snapshot was sent to it.
+    /// Kills the node, waits, and restarts it. Returns whether a snapshot was sent to it.
     async fn restart_after(&self, ctx: &mut FaultContext, downtime: Duration) -> Result<bool> {
         ctx.cluster
             .record_fault(format!("node {} is down for {downtime:?}", self.node));
@@ -110,11 +111,11 @@ impl Fault for SnapshotCorruption {
             let rejected = ctx.cluster.metric(self.node, REJECTED_METRIC).await?;
             ensure!(
                 rejected.unwrap_or_default() == 0.0,
-                "damaged data has reached a replica of node {}",
+                "corrupt data reached a replica on node {}",
                 self.node
             );
             Ok(format!(
-                "snapshots damaged {} times; no damaged data reached node {}, which has installed {installed} snapshots",
+                "snapshots corrupted {} times; no corrupt data reached node {}, which installed {installed} snapshots",
                 self.corrupted_count(),
                 self.node,
             ))
@@ -123,7 +124,7 @@ impl Fault for SnapshotCorruption {
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            ctx.cluster.record_fault("snapshots arrive undamaged");
+            ctx.cluster.record_fault("snapshot corruption stopped");
             ctx.hosts.heal().await?;
             ctx.verify_all_links_up().await
         })

@@ -1,4 +1,4 @@
-//! System calls of a node that fail: `strace` injects the errors.
+//! Makes a node's system calls fail, using `strace` error injection.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,16 +10,16 @@ use tokio::process::{Child, Command};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::{list_files, with_timeout};
 
-/// Which system calls fail, and how.
+/// The system calls that fail, and their error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syscalls {
     /// Every sync, with `EIO`.
     Syncs,
-    /// Every write to a file that the node has when the fault begins, with `EIO`.
+    /// Every write to a file that exists when the fault starts, with `EIO`.
     Writes,
 }
 
-/// A node whose system calls fail. It must end with an error instead of continuing.
+/// Makes a node's system calls fail. The node must exit with an error instead of continuing.
 #[derive(Debug)]
 pub struct SyscallErrors {
     syscalls: Syscalls,
@@ -28,7 +28,7 @@ pub struct SyscallErrors {
 }
 
 impl SyscallErrors {
-    /// A fault in which `calls` fail.
+    /// Creates a fault in which `syscalls` fail.
     #[must_use]
     pub fn new(syscalls: Syscalls) -> Self {
         Self {
@@ -57,7 +57,7 @@ impl SyscallErrors {
                 let writes = "write,writev,pwrite64,pwritev,pwritev2";
                 strace.args(["-e", &format!("trace={writes}")]);
                 strace.args(["-e", &format!("inject={writes}:error=EIO")]);
-                // Only files: sockets and pipes use the same system calls.
+                // Restrict this to files, because sockets and pipes use the same system calls.
                 for file in list_files(&ctx.cluster.local.node(self.node).data_dir())? {
                     strace.arg("-P").arg(file);
                 }
@@ -71,8 +71,8 @@ impl SyscallErrors {
 impl Fault for SyscallErrors {
     fn description(&self) -> String {
         match self.syscalls {
-            Syscalls::Syncs => "syncs that fail",
-            Syscalls::Writes => "writes that fail",
+            Syscalls::Syncs => "failing syncs",
+            Syscalls::Writes => "failing writes",
         }
         .to_owned()
     }
@@ -87,14 +87,14 @@ impl Fault for SyscallErrors {
             let pid = ctx.cluster.local.node(self.node).pid();
             let pid = pid.context("no process")?;
             ctx.cluster
-                .record_fault(format!("{:?} of node {} fail", self.syscalls, self.node));
+                .record_fault(format!("{:?} fail on node {}", self.syscalls, self.node));
             let strace = self
                 .strace(ctx, pid)?
                 .stdin(Stdio::null())
                 .stderr(Stdio::null())
                 .kill_on_drop(true)
                 .spawn();
-            self.strace = Some(strace.context("starting strace")?);
+            self.strace = Some(strace.context("failed to start strace")?);
             Ok(())
         })
     }
@@ -117,7 +117,7 @@ impl Fault for SyscallErrors {
                 self.node
             );
             Ok(format!(
-                "{failed} system calls of node {} failed, and the node ended: {status}",
+                "{failed} system calls failed on node {}, and the node exited: {status}",
                 self.node
             ))
         })
@@ -126,7 +126,7 @@ impl Fault for SyscallErrors {
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             if let Some(mut strace) = self.strace.take() {
-                // `strace` ends with the traced process.
+                // `strace` exits together with the traced process.
                 with_timeout(EFFECT_TIMEOUT, "the exit of strace", strace.wait()).await??;
             }
             fs::remove_file(self.trace_path(ctx))?;

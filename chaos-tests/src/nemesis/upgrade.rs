@@ -1,7 +1,8 @@
-//! An upgrade to the next feature level: up, down and up again, with kills and partitions.
+//! Upgrades to the next feature level: upgrade, downgrade and upgrade again, with kills and
+//! partitions.
 //!
-//! The next program is the one that `ROOST_NEXT_BIN` names, such as the example in `CONTRIBUTING.md`. Without it, the binary under test
-//! only pretends to know the next level.
+//! `ROOST_NEXT_BIN` names the binary of the next version, such as the example in `CONTRIBUTING.md`.
+//! Without it, the binary under test only pretends to support the next level.
 
 use std::collections::VecDeque;
 use std::env;
@@ -17,27 +18,28 @@ use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::cli::{self, Cli};
 use crate::test_cluster::{poll_until, with_timeout};
 
-/// Limit for a node to drain and stop after SIGTERM.
+/// Timeout for a node to drain and exit after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a kill or a partition lasts: enough for elections, and for messages under the new leaders.
+/// Duration of a kill or partition, long enough for elections and for traffic under the new
+/// leaders.
 const DISRUPTION_DURATION: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 enum Action {
-    /// The node starts again with the next program.
+    /// Restarts the node with the next version.
     Upgrade(u16),
-    /// The node starts again with this one.
+    /// Restarts the node with the current version.
     Downgrade(u16),
-    /// A leader is killed or cut off.
+    /// Kills a leader or injects a partition.
     Disrupt,
-    /// The upgrade cannot be finished, because this node is behind.
+    /// Checks that the upgrade cannot be finished while this node runs the old version.
     FinishEarly(u16),
     Finish,
-    /// The node cannot go back any more.
+    /// Checks that the node can no longer be downgraded.
     DowngradeLate(u16),
 }
 
-/// All steps of the upgrade.
+/// Runs all steps of the upgrade.
 #[derive(Debug, Default)]
 pub struct MixedVersions {
     remaining: VecDeque<Action>,
@@ -91,7 +93,7 @@ impl MixedVersions {
                 let status = ctx.cluster.admin()?.status().await?;
                 ensure!(
                     status.active_level == self.level,
-                    "the level has risen by itself"
+                    "the active level increased on its own"
                 );
                 roost.run(&["upgrade", "finish"]).await?.expect(cli::OK)?;
                 let active = ctx.cluster.admin()?.status().await?.active_level;
@@ -101,16 +103,17 @@ impl MixedVersions {
             Action::DowngradeLate(k) => {
                 restart(ctx, k, false).await?;
                 let exit = ctx.cluster.local.node_mut(k).wait();
-                with_timeout(EFFECT_TIMEOUT, "the old program ends", exit).await??;
-                let logs_reason = ctx.cluster.log(k)?.contains("run the newer program");
-                ensure!(logs_reason, "node {k} has ended for another reason");
+                with_timeout(EFFECT_TIMEOUT, "the old version exits", exit).await??;
+                let logs_reason = ctx.cluster.log(k)?.contains("run the newer version");
+                ensure!(logs_reason, "node {k} exited for a different reason");
                 select_binary(ctx, k, true);
                 ctx.cluster.restart(k).await
             }
         }
     }
 
-    /// Starts a node again with the next program or with this one, and waits until the cluster knows.
+    /// Restarts a node with the next or the current version, and waits until the cluster registers
+    /// the change.
     async fn switch_version(&self, ctx: &mut FaultContext, k: u16, is_next: bool) -> Result<()> {
         restart(ctx, k, is_next).await?;
         ctx.cluster.local.node_mut(k).wait_ready().await?;
@@ -118,7 +121,7 @@ impl MixedVersions {
             ctx.cluster.local.node(k).name(),
             self.level + u32::from(is_next),
         );
-        poll_until(EFFECT_TIMEOUT, "a node announces its program", async || {
+        poll_until(EFFECT_TIMEOUT, "a node announces its version", async || {
             let nodes = ctx.cluster.admin()?.status().await?.nodes;
             let is_announced = nodes
                 .iter()
@@ -138,13 +141,13 @@ async fn restart(ctx: &mut FaultContext, k: u16, is_next: bool) -> Result<()> {
         .await?;
     ensure!(
         status.success(),
-        "node {k} ended with an error after SIGTERM: {status}"
+        "node {k} exited with an error after SIGTERM: {status}"
     );
     select_binary(ctx, k, is_next);
     ctx.start(&[k])
 }
 
-/// Sets the program for the next start of a node.
+/// Selects the binary for a node's next start.
 fn select_binary(ctx: &mut FaultContext, k: u16, is_next: bool) {
     let overrides = ctx.cluster.local.node_mut(k).overrides_mut();
     overrides.binary = env::var_os("ROOST_NEXT_BIN")
@@ -175,7 +178,7 @@ async fn disrupt(ctx: &mut FaultContext) -> Result<()> {
 
 impl Fault for MixedVersions {
     fn description(&self) -> String {
-        "an upgrade to the next feature level: up, down, up, and finished".to_owned()
+        "upgrade to the next feature level: upgrade, downgrade, upgrade, finish".to_owned()
     }
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
@@ -183,7 +186,7 @@ impl Fault for MixedVersions {
             let is_first = |k: &u16| {
                 !ctx.cluster
                     .log(*k)
-                    .is_ok_and(|log| log.contains("run the newer program"))
+                    .is_ok_and(|log| log.contains("run the newer version"))
             };
             ensure!(
                 ctx.members.iter().all(is_first),
@@ -201,15 +204,16 @@ impl Fault for MixedVersions {
             let levels: Vec<u32> = nodes.iter().map(|node| node.feature_level).collect();
             ensure!(
                 levels.iter().min() < levels.iter().max(),
-                "all nodes run the same program"
+                "all nodes run the same version"
             );
-            Ok(format!("the nodes understand the levels {levels:?}"))
+            Ok(format!("the nodes support levels {levels:?}"))
         })
     }
 
     fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
-            // All in one call: the steps have their own limits, and together may take longer than a fault.
+            // Run all steps in one call: each has its own timeout, and together they may exceed a
+            // fault's time limit.
             while let Some(action) = self.remaining.front().copied() {
                 self.run_next_step(ctx)
                     .await

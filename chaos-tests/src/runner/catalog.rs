@@ -1,4 +1,4 @@
-//! All faults, and what each needs from the cluster.
+//! Catalog of all faults and their cluster requirements.
 
 use std::time::Duration;
 
@@ -34,23 +34,25 @@ use crate::nemesis::upgrade::MixedVersions;
 /// A fault that can be selected by name.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultSpec {
-    /// Its name on the command line.
+    /// The fault's name on the command line.
     pub name: &'static str,
-    /// Its description in one line.
+    /// A one-line description.
     pub description: &'static str,
-    /// What must be prepared before the run.
+    /// The setup that the fault requires before the run.
     pub requirements: Requirements,
     constructor: fn() -> Box<dyn Fault>,
 }
 
 impl FaultSpec {
-    /// The promises of the contract that the fault tests most. The checker always tests all promises.
+    /// Returns the guarantees that the fault mainly targets. The checker always checks all of them.
     #[must_use]
     pub fn guarantee(&self) -> &'static str {
         match self.name {
-            "disk-wipe" => return "C8, C9: the node has no vote, the other nodes serve",
+            "disk-wipe" => return "C8, C9: the node cannot vote, the other nodes serve",
             "bootstrap-race" => return "no second cluster is created",
-            "backup-restore" => return "C8, and every message that waited at the cut is restored",
+            "backup-restore" => {
+                return "C8, and every message queued at the backup snapshot is restored";
+            }
             "kill-half" => return "C8: shards with a majority serve, the other shards wait",
             _ => {}
         }
@@ -59,11 +61,11 @@ impl FaultSpec {
             .iter()
             .any(|prefix| self.name.starts_with(prefix))
         {
-            "C9, C8: damage is detected and repaired, clients are served"
+            "C9, C8: corruption is detected and repaired, clients are served"
         } else if self.build().keeps_majority() {
             "C8, C1: served by the majority, nothing lost"
         } else {
-            "C1: accepted messages are still there after the restart"
+            "C1: accepted messages survive the restart"
         }
     }
 
@@ -78,7 +80,7 @@ impl FaultSpec {
 pub const FAULTS: &[FaultSpec] = &[
     FaultSpec {
         name: "kill-one",
-        description: "kill -9 of any node",
+        description: "kill -9 of a random node",
         requirements: BASIC,
         constructor: || Box::new(Kill::new(KillTarget::One)),
     },
@@ -96,25 +98,25 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "kill-half",
-        description: "kill -9 of all four nodes; two start again; each shard is on three nodes",
+        description: "kill -9 of all four nodes, then restart of two; each shard is on three nodes",
         requirements: FOUR_NODES,
         constructor: || Box::<HalfDown>::default(),
     },
     FaultSpec {
         name: "kill-all",
-        description: "kill -9 of every node at once",
+        description: "kill -9 of all nodes simultaneously",
         requirements: BASIC,
         constructor: || Box::new(Kill::new(KillTarget::All)),
     },
     FaultSpec {
         name: "pause-leader",
-        description: "SIGSTOP to a leader for longer than the election time-out",
+        description: "SIGSTOP to a leader for longer than the election timeout",
         requirements: BASIC,
         constructor: || Box::<PauseLeader>::default(),
     },
     FaultSpec {
         name: "rolling-restart",
-        description: "SIGTERM to every node in turn, each started again",
+        description: "SIGTERM and restart of each node in turn",
         requirements: BASIC,
         constructor: || Box::<RollingRestart>::default(),
     },
@@ -150,37 +152,37 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "flapping",
-        description: "the links of a leader are cut and restored repeatedly",
+        description: "the links of a leader go down and up repeatedly",
         requirements: BASIC,
         constructor: || Box::<Flapping>::default(),
     },
     FaultSpec {
         name: "resets",
-        description: "every connection of a node is reset, repeatedly",
+        description: "all connections of a node are reset repeatedly",
         requirements: BASIC,
         constructor: || Box::<ConnectionResets>::default(),
     },
     FaultSpec {
         name: "connection-flood",
-        description: "more silent connections to every node than its limit of open files",
+        description: "more idle connections to every node than its open file limit",
         requirements: LOW_FILE_LIMIT,
         constructor: || Box::<ConnectionFlood>::default(),
     },
     FaultSpec {
         name: "group-flood",
-        description: "a user floods groups of 400 numbers without accounts",
+        description: "a user floods groups of 400 unregistered numbers",
         requirements: BASIC,
         constructor: || Box::<GroupFlood>::default(),
     },
     FaultSpec {
         name: "loss-light",
-        description: "1% of all packets to nodes are lost",
+        description: "1% packet loss to all nodes",
         requirements: BASIC,
         constructor: || Box::new(PacketLoss { percent: 1 }),
     },
     FaultSpec {
         name: "loss-heavy",
-        description: "20% of all packets to nodes are lost",
+        description: "20% packet loss to all nodes",
         requirements: BASIC,
         constructor: || Box::new(PacketLoss { percent: 20 }),
     },
@@ -196,7 +198,7 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "latency",
-        description: "packets to nodes are delayed by 100 ms: round trips of 200 ms",
+        description: "packets to nodes are delayed by 100 ms, for 200 ms round trips",
         requirements: WAN,
         constructor: || {
             Box::new(PacketDelay {
@@ -206,7 +208,7 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "bandwidth",
-        description: "the bandwidth to each node is 4 Mbit/s",
+        description: "the bandwidth to each node is limited to 4 Mbit/s",
         requirements: BASIC,
         constructor: || {
             Box::new(BandwidthLimit {
@@ -216,43 +218,43 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "memory",
-        description: "a leader may allocate only 8 MiB more memory",
+        description: "a leader is limited to 8 MiB of additional memory",
         requirements: ROOT,
         constructor: || Box::<MemoryLimit>::default(),
     },
     FaultSpec {
         name: "power-one",
-        description: "power loss of one node: its unsynced data is gone",
+        description: "power loss of one node, which loses its unsynced data",
         requirements: DISKS,
         constructor: || Box::new(PowerLoss::one()),
     },
     FaultSpec {
         name: "power-all",
-        description: "power loss of all nodes at once",
+        description: "power loss of all nodes simultaneously",
         requirements: DISKS,
         constructor: || Box::new(PowerLoss::all()),
     },
     FaultSpec {
         name: "disk-full",
-        description: "the disk of a leader is full",
+        description: "a leader's disk is full",
         requirements: DISKS,
         constructor: || Box::<DiskFull>::default(),
     },
     FaultSpec {
         name: "disk-hangs",
-        description: "the disk of a leader hangs",
+        description: "a leader's disk hangs",
         requirements: DISKS,
         constructor: || Box::new(DiskStall::new(StallMode::Hang)),
     },
     FaultSpec {
         name: "disk-stalls",
-        description: "the disk of a leader stalls for 500 ms, repeatedly",
+        description: "a leader's disk repeatedly stalls for 500 ms",
         requirements: DISKS,
         constructor: || Box::new(DiskStall::new(StallMode::Intermittent)),
     },
     FaultSpec {
         name: "disk-slow",
-        description: "the disk of a leader is slow: it stops for 60 ms of every 70 ms",
+        description: "a leader's disk is slow: it is frozen for 60 ms out of every 70 ms",
         requirements: DISKS,
         constructor: || Box::new(DiskStall::new(StallMode::Slow)),
     },
@@ -270,13 +272,13 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "write-errors",
-        description: "writes of a leader to its files fail",
+        description: "a leader's file writes fail",
         requirements: BASIC,
         constructor: || Box::new(SyscallErrors::new(Syscalls::Writes)),
     },
     FaultSpec {
         name: "read-only",
-        description: "the file system of a leader becomes read-only",
+        description: "a leader's file system becomes read-only",
         requirements: DISKS,
         constructor: || Box::<ReadOnlyDisk>::default(),
     },
@@ -332,7 +334,7 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "flipped-tables-dead",
-        description: "a bit flipped in every table of a dead node",
+        description: "a bit flipped in every table of a stopped node",
         requirements: FAST_COMPACTION,
         constructor: || {
             Box::new(DiskCorruption::while_stopped(
@@ -343,7 +345,7 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "truncated-tables-dead",
-        description: "every table of a dead node truncated to half",
+        description: "every table of a stopped node truncated to half",
         requirements: FAST_COMPACTION,
         constructor: || {
             Box::new(DiskCorruption::while_stopped(
@@ -366,13 +368,13 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "receiver-killed",
-        description: "5,000 messages; the recipient's node is killed while the recipient receives",
+        description: "5,000 messages; the recipient's node is killed during delivery",
         requirements: BASIC,
         constructor: || Box::new(KnownLossCase::new(LossCase::ReceiverKilled)),
     },
     FaultSpec {
         name: "link-dead",
-        description: "2,000 messages to a recipient whose link is cut; then its node is killed",
+        description: "2,000 messages to a recipient whose link is partitioned; then its node is killed",
         requirements: BASIC,
         constructor: || Box::new(KnownLossCase::new(LossCase::LinkDead)),
     },
@@ -384,25 +386,25 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "pair",
-        description: "two faults at the same time, drawn from the seed, on five nodes",
+        description: "two concurrent faults, chosen from the seed, on five nodes",
         requirements: COMBINED,
         constructor: || Box::new(ConcurrentFaults::new(2, COMBINABLE_FAULTS)),
     },
     FaultSpec {
         name: "triple",
-        description: "three faults at the same time, drawn from the seed, on five nodes",
+        description: "three concurrent faults, chosen from the seed, on five nodes",
         requirements: COMBINED,
         constructor: || Box::new(ConcurrentFaults::new(3, COMBINABLE_FAULTS)),
     },
     FaultSpec {
         name: "clock-minutes",
-        description: "a leader's clock jumps ten minutes ahead and behind",
+        description: "a leader's clock jumps ten minutes forward and backward",
         requirements: CLOCKS,
         constructor: || Box::new(ClockJump::by(600)),
     },
     FaultSpec {
         name: "clock-years",
-        description: "a leader's clock jumps ten years ahead and behind",
+        description: "a leader's clock jumps ten years forward and backward",
         requirements: CLOCKS,
         constructor: || Box::new(ClockJump::by(10 * 365 * 86_400)),
     },
@@ -414,73 +416,73 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "mixed-versions",
-        description: "the next program beside this one: up, down and up again, with kills and partitions; then its level becomes active",
+        description: "upgrade to the next version, downgrade and upgrade again, with kills and partitions; then its feature level is activated",
         requirements: BASIC,
         constructor: || Box::<MixedVersions>::default(),
     },
     FaultSpec {
         name: "backup-restore",
-        description: "a backup while a leader is killed; it is restored as a second cluster, which grows to five nodes",
+        description: "a backup during a leader kill is restored as a second cluster, which grows to five nodes",
         requirements: BASIC,
         constructor: || Box::<BackupRestore>::default(),
     },
     FaultSpec {
         name: "bootstrap-race",
-        description: "three nodes are killed and started while they create the cluster",
+        description: "three nodes are killed and restarted while they bootstrap the cluster",
         requirements: MEMBERSHIP,
         constructor: || Box::<BootstrapRace>::default(),
     },
     FaultSpec {
         name: "join",
-        description: "two nodes join at once; another is killed meanwhile",
+        description: "two nodes join concurrently while another is killed",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::Join)),
     },
     FaultSpec {
         name: "join-lost-disk",
-        description: "two nodes join at once, and one of them loses its disk meanwhile",
+        description: "two nodes join concurrently, and one of them loses its disk during the join",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::JoinAndLoseDisk)),
     },
     FaultSpec {
         name: "remove",
-        description: "a node leaves the cluster; another is killed meanwhile",
+        description: "a node leaves the cluster while another is killed",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::Remove)),
     },
     FaultSpec {
         name: "replace",
-        description: "a dead node is declared lost, and its replicas are created again on others",
+        description: "a dead node is declared lost, and its replicas are recreated on other nodes",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::Replace)),
     },
     FaultSpec {
         name: "lost-volume",
-        description: "a node starts again on an empty disk, and takes its own place",
+        description: "a node starts again on an empty disk and replaces its former self",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::LostVolume)),
     },
     FaultSpec {
         name: "unmounted",
-        description: "two of a shard's three nodes run on empty disks for a while, and then on their own again",
+        description: "two of a shard's three nodes temporarily run on empty disks, then get their own disks back",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::Unmounted)),
     },
     FaultSpec {
         name: "shard-recovery",
-        description: "two of a shard's three disks are lost, an administrator recovers the shard, and the messages go on",
+        description: "a shard loses two of its three disks, an administrator recovers it, and traffic resumes",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::ShardRecovery)),
     },
     FaultSpec {
         name: "zone-lost",
-        description: "kill -9 of all nodes of one of three zones",
+        description: "kill -9 of all nodes in one of three zones",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::ZoneLost)),
     },
     FaultSpec {
         name: "address-change",
-        description: "a node starts again with another address for other nodes",
+        description: "a node restarts with a different peer address",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::AddressChange)),
     },

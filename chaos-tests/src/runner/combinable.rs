@@ -1,4 +1,4 @@
-//! The faults that can happen at the same time, and what each takes from the cluster.
+//! The faults that can run concurrently, and the resources that each one uses.
 
 use crate::nemesis::Fault;
 use crate::nemesis::clock::ClockJump;

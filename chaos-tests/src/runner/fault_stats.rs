@@ -1,6 +1,6 @@
-//! Figures of each fault, from a history: how long it lasted, the traffic under it, and how long shards did not answer.
+//! Per-fault statistics computed from a history: duration, traffic, and shard unavailability.
 //!
-//! Pure functions, like the checker, so that an old history can be judged again.
+//! Like the checker, these are pure functions, so an old history can be reanalyzed.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -11,12 +11,12 @@ use crate::history::{Event, Record};
 use crate::test_cluster::shard_of;
 use crate::workload::SdkWorkload;
 
-/// A period, in microseconds since the start of the history.
+/// A time interval, in microseconds since the start of the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Span {
-    /// Its start.
+    /// Start of the interval.
     pub from_us: u64,
-    /// Its end.
+    /// End of the interval.
     pub to_us: u64,
 }
 
@@ -25,13 +25,13 @@ impl Span {
         self.from_us < other.to_us && other.from_us < self.to_us
     }
 
-    /// Its duration.
+    /// Returns the duration in milliseconds.
     #[must_use]
     pub fn duration_ms(&self) -> u64 {
         self.to_us.saturating_sub(self.from_us) / 1000
     }
 
-    /// The pieces of this span that none of the others covers.
+    /// Returns the parts of this span that none of `others` covers.
     fn subtract(self, others: &[Self]) -> Vec<Self> {
         let mut remaining = vec![self];
         for other in others {
@@ -59,7 +59,7 @@ impl Span {
     }
 }
 
-/// One fault, from its injection until the cluster was whole again.
+/// Statistics for one fault, from injection until the cluster was healthy again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FaultStats {
     /// Name of the fault.
@@ -70,33 +70,36 @@ pub struct FaultStats {
     pub proof: String,
     /// From injection to recovery.
     pub whole: Span,
-    /// Whether the cluster repairs it by itself as soon as it detects it.
+    /// Whether the cluster repairs the fault automatically once it detects it.
     pub mends_itself: bool,
-    /// From its proof to its end. If the cluster repairs it by itself: from injection to recovery.
+    /// From verification to healing or, for a self-healing fault, from injection to recovery.
     pub lasted: Span,
-    /// Messages accepted while it lasted. If it takes the majority: messages at risk, which are those accepted since the
-    /// fault before it.
+    /// Messages accepted during the fault. If it breaks the majority, the messages at risk instead:
+    /// those accepted since the previous fault.
     pub accepted: u64,
-    /// Entries delivered while it lasted.
+    /// Entries delivered during the fault.
     pub delivered: u64,
-    /// From its end until every node was ready. If the cluster repairs it by itself: from its injection.
+    /// Time from healing (or injection, for a self-healing fault) until every node was ready.
     pub recovery_ms: u64,
-    /// The longest time, from injection to recovery, in which a shard with a majority did not answer a waiting client.
+    /// Longest time between injection and recovery in which a shard with a majority did not respond
+    /// to a waiting client.
     pub longest_unavailable_ms: u64,
-    /// After the kill of a leader: time until each of its shards has accepted a message that was sent after the kill.
+    /// Failover time after a leader kill: until each of its shards accepted a message sent after
+    /// the kill.
     pub served_again_ms: Option<u64>,
 }
 
-/// A time in which a shard did not answer although a client waited.
+/// An interval in which a shard did not respond to a waiting client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outage {
     /// The shard.
     pub shard: u32,
-    /// The period.
+    /// The interval.
     pub span: Span,
 }
 
-/// All faults of a history, in order. `gaps` are the gaps while a majority was up.
+/// Returns statistics for each fault in a history, in order. `outages` are those during which a
+/// majority was up.
 #[must_use]
 pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
     let mut all_stats: Vec<FaultStats> = Vec::new();
@@ -104,7 +107,7 @@ pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
     let (mut accepted_since_recovery, mut seen) = (0, HashSet::new());
     for record in history {
         let at_us = record.at_us;
-        // A message that is sent again is accepted again, but counts once.
+        // A resent message is accepted again but counts only once.
         if let Event::Accepted { client, to, id, .. } = &record.event
             && !seen.insert((*client, to.as_str(), id.as_str()))
         {
@@ -166,8 +169,8 @@ pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
     all_stats
 }
 
-/// For each row in which a leader was killed: time until the last of its shards accepted a message that was sent after the
-/// kill.
+/// Returns, for each fault that killed a leader, the time until the last of its shards accepted a
+/// message sent after the kill.
 fn failover_times(history: &[Record], all_stats: &[FaultStats]) -> Vec<(usize, u64)> {
     let mut times = Vec::new();
     for (index, stats) in all_stats.iter().enumerate() {
@@ -229,22 +232,22 @@ fn record_event(stats: &mut FaultStats, event: &Event, at_us: u64, end: u64) {
     }
 }
 
-/// Totals of one fault.
+/// Totals across all runs of one fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FaultSummary {
     /// Name of the fault.
     pub fault: String,
-    /// Number of its runs.
+    /// Number of runs.
     pub runs: usize,
-    /// Messages accepted while it lasted.
+    /// Messages accepted during the fault.
     pub accepted: u64,
-    /// The longest unavailability of each run: median, 99th percentile, maximum.
+    /// Median, 99th percentile and maximum of each run's longest outage.
     pub unavailable_ms: [u64; 3],
-    /// The longest recovery.
+    /// The longest recovery time.
     pub recovery_ms: u64,
 }
 
-/// The totals of each fault, ordered by name.
+/// Returns the totals for each fault, sorted by name.
 #[must_use]
 pub fn summarize(all_stats: &[FaultStats]) -> Vec<FaultSummary> {
     let mut by_fault: BTreeMap<&str, Vec<&FaultStats>> = BTreeMap::new();
@@ -274,7 +277,8 @@ pub fn summarize(all_stats: &[FaultStats]) -> Vec<FaultSummary> {
     summaries.collect()
 }
 
-/// The gaps in which a shard did not answer although a message waited, without the times in which a majority was missing.
+/// Returns the intervals in which a shard did not respond to a pending message, excluding periods
+/// without a majority.
 #[must_use]
 pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
     let mut waiting: BTreeMap<u32, ShardBacklog> = BTreeMap::new();
@@ -321,7 +325,8 @@ pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
     pieces.collect()
 }
 
-/// Whether the times of messages to this user measure the cluster. Those of the SDK's chat are recorded late.
+/// Whether messages to this user are valid latency samples. Events of the SDK workload are recorded
+/// late.
 pub(super) fn is_timed(to: &str) -> bool {
     !SdkWorkload::USERS.contains(&to)
 }
@@ -332,7 +337,7 @@ struct ShardBacklog {
     since_us: Option<u64>,
 }
 
-/// From injection to recovery of every fault that takes the majority.
+/// Returns the span from injection to recovery of every fault that breaks the majority.
 fn majority_loss_spans(history: &[Record]) -> Vec<Span> {
     let none: &[Outage] = &[];
     let all_stats = per_fault(history, none);
@@ -383,7 +388,7 @@ mod tests {
         }
     }
 
-    /// One event per second, from 1 s on.
+    /// Builds a history with one event per second, starting at 1 s.
     fn history(events: impl IntoIterator<Item = Event>) -> Vec<Record> {
         let at = (1..).map(|second| second * 1_000_000);
         let records = at.zip(events);
@@ -433,7 +438,8 @@ mod tests {
         assert_eq!(longest_outage_ms(&all(false)), 1000);
     }
 
-    /// An answer to a message from before the kill may come from the old leader, so it does not count.
+    /// The response to a message sent before the kill may come from the old leader, so it does not
+    /// count.
     #[test]
     fn failover_ends_with_message_sent_after_kill() {
         let shards = vec![shard_of(BOB, SHARDS)];

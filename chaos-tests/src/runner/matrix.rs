@@ -1,6 +1,7 @@
-//! The matrix: runs every fault until it has enough runs and enough accepted messages.
+//! The fault matrix: runs every fault until it has enough runs and enough accepted messages.
 //!
-//! Each run appends a line to a file. The remaining work and the table in `docs/REFERENCE.md` are computed from that file alone.
+//! Each run appends a line to a file. The remaining work and the table in `docs/REFERENCE.md` are
+//! computed from that file alone.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,9 +16,9 @@ use super::catalog::{FAULTS, FaultSpec};
 use super::requirements::Requirements;
 use super::scenario::Scenario;
 
-/// Minimum of messages accepted under each fault.
+/// Minimum number of messages accepted under each fault.
 const ACCEPTED_MIN: u64 = 10_000;
-/// The same for all runs together.
+/// Minimum number of messages accepted across all runs.
 const TOTAL_ACCEPTED_MIN: u64 = 1_000_000;
 /// Minimum number of runs for faults that measure unavailability.
 const RUNS_MIN: &[(&str, usize)] = &[
@@ -28,19 +29,19 @@ const RUNS_MIN: &[(&str, usize)] = &[
     ("latency", 10),
     ("disk-stalls", 10),
 ];
-/// Maximum number of faults in one run, so that an interrupted run loses little.
+/// Maximum number of faults per run, so that an interruption loses little work.
 const FAULTS_MAX: usize = 8;
 
 /// A run, as stored in the file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Run {
-    /// The tested commit.
+    /// The commit under test.
     pub commit: String,
-    /// Its seed.
+    /// The run's seed.
     pub seed: u64,
-    /// Messages per second that all clients together sent. 0: as many as the cluster accepted.
+    /// Total messages per second across all clients; 0 means as many as the cluster accepted.
     pub rate: f64,
-    /// Messages accepted in all.
+    /// Total messages accepted.
     pub accepted: u64,
     /// Lost messages.
     pub lost: usize,
@@ -52,28 +53,28 @@ pub struct Run {
     pub other: usize,
     /// Other failures.
     pub failures: Vec<String>,
-    /// Its faults.
+    /// The faults injected.
     pub faults: Vec<FaultRecord>,
 }
 
-/// One fault of a run.
+/// The result of one fault in a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FaultRecord {
     /// Name of the fault.
     pub fault: String,
-    /// Messages accepted while it lasted.
+    /// Messages accepted during the fault.
     pub accepted: u64,
-    /// The longest time in which a shard with a majority did not answer a waiting client.
+    /// Longest time in which a shard with a majority did not respond to a waiting client.
     pub unavailable_ms: u64,
-    /// Time until the cluster was whole again.
+    /// Time until the cluster was healthy again.
     pub recovery_ms: u64,
-    /// After the kill of a leader: time until its shards accepted messages again.
+    /// Failover time after a leader kill: until its shards accepted messages again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub served_again_ms: Option<u64>,
 }
 
 impl Run {
-    /// The part of a verdict that is stored.
+    /// Extracts the stored part of a verdict.
     #[must_use]
     pub fn from_verdict(verdict: &Verdict, commit: &str, rate: f64) -> Self {
         Self {
@@ -100,7 +101,7 @@ impl Run {
         }
     }
 
-    /// Whether the run had no violation and no other failure.
+    /// Whether the run had no violations and no other failures.
     #[must_use]
     pub fn passed(&self) -> bool {
         self.failures.is_empty() && self.lost + self.duplicated + self.reordered + self.other == 0
@@ -110,7 +111,7 @@ impl Run {
 /// Reads all runs.
 ///
 /// # Errors
-/// When the file exists and cannot be read.
+/// Fails if the file exists but cannot be read.
 pub fn read(file: &Path) -> Result<Vec<Run>> {
     let text = match fs::read_to_string(file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
@@ -118,13 +119,13 @@ pub fn read(file: &Path) -> Result<Vec<Run>> {
     };
     let runs = text.lines().map(serde_json::from_str);
     runs.collect::<Result<_, _>>()
-        .context("the file of the matrix has an invalid line")
+        .context("the matrix file contains an invalid line")
 }
 
 /// Appends a run to the file.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn append(file: &Path, run: &Run) -> Result<()> {
     let mut handle = File::options().create(true).append(true).open(file)?;
     let mut line = serde_json::to_vec(run)?;
@@ -132,14 +133,14 @@ pub fn append(file: &Path, run: &Run) -> Result<()> {
     Ok(handle.write_all(&line)?)
 }
 
-/// The next run: the faults with the fewest accepted messages that are possible here and that can share a cluster. `None`
-/// when the matrix is complete.
+/// Returns the next scenario: the faults with the fewest accepted messages that can run here and
+/// share a cluster. Returns `None` if the matrix is complete.
 #[must_use]
 pub fn next_scenario(runs: &[Run], is_root: bool) -> Option<Scenario> {
     let totals = totals_by_fault(runs);
     let passed = runs.iter().filter(|run| run.passed());
     let total: u64 = passed.map(|run| run.accepted).sum();
-    // Faults that change the nodes need a cluster of their own, and an order.
+    // Membership faults need their own cluster and a fixed order.
     let is_runnable =
         |spec: &&FaultSpec| !spec.requirements.membership && (is_root || !spec.requirements.root);
     let is_incomplete = |spec: &&FaultSpec| {
@@ -183,7 +184,7 @@ fn runs_min(spec: &FaultSpec) -> usize {
     entry.map_or(1, |(_, runs)| *runs)
 }
 
-/// Totals of one fault.
+/// Totals for one fault.
 #[derive(Clone, Copy, Debug, Default)]
 struct FaultTotals {
     runs: usize,
@@ -194,7 +195,7 @@ fn totals_for(totals: &BTreeMap<&str, FaultTotals>, spec: &FaultSpec) -> FaultTo
     totals.get(spec.name).copied().unwrap_or_default()
 }
 
-/// Only runs that passed count.
+/// Counts only runs that passed.
 fn totals_by_fault(runs: &[Run]) -> BTreeMap<&str, FaultTotals> {
     let mut totals: BTreeMap<&str, FaultTotals> = BTreeMap::new();
     for record in runs
@@ -209,12 +210,12 @@ fn totals_by_fault(runs: &[Run]) -> BTreeMap<&str, FaultTotals> {
     totals
 }
 
-/// A row for every fault that has runs, in the order of [`KINDS`], and the runs that did not pass.
+/// Formats a table with a row for every fault that has runs, in the order of [`FAULTS`], followed
+/// by the failed runs.
 #[must_use]
 pub fn format_table(runs: &[Run]) -> String {
     let mut table = String::from(
-        "| fault | promise | runs | accepted | lost | duplicated | reordered | unavailable ms: p50, p99, max | recovery ms: p50, max |\n\
-         |---|---|---|---|---|---|---|---|---|\n",
+        "| fault | guarantee | runs | accepted | lost | duplicated | reordered | unavailable ms: p50, p99, max | recovery ms: p50, max |\n|---|---|---|---|---|---|---|---|---|\n",
     );
     for spec in FAULTS {
         let has_fault = |run: &&Run| run.faults.iter().any(|records| records.fault == spec.name);
@@ -231,7 +232,7 @@ pub fn format_table(runs: &[Run]) -> String {
             |count: fn(&Run) -> usize| matching_runs.iter().map(|run| count(run)).sum::<usize>();
         let outages = sorted(records.iter().map(|records| records.unavailable_ms));
         let recoveries = sorted(records.iter().map(|records| records.recovery_ms));
-        // Without a majority, no availability is promised.
+        // Availability is not guaranteed without a majority.
         let (unavailable, suffix) = if spec.build().keeps_majority() {
             let outages = format!(
                 "{}, {}, {}",
@@ -260,16 +261,14 @@ pub fn format_table(runs: &[Run]) -> String {
     let accepted: u64 = runs.iter().map(|run| run.accepted).sum();
     let saturating = runs.iter().filter(|run| run.rate == 0.0).count();
     table += &format!(
-        "\n{} runs, {accepted} messages accepted in all; {passed} runs passed. {saturating} of them sent as much as the \
-         cluster accepted.\n",
+        "\n{} runs, {accepted} messages accepted in total; {passed} runs passed. {saturating} of them saturated the cluster.\n",
         runs.len()
     );
     let records = runs.iter().flat_map(|run| &run.faults);
     let failovers = sorted(records.filter_map(|records| records.served_again_ms));
     if !failovers.is_empty() {
         table += &format!(
-            "\nFrom the kill of a leader until all its shards had accepted a message sent after it: {} ms at p50, {} ms at p99, \
-             {} ms at most, in {} kills.\n",
+            "\nFailover time, from killing a leader until all its shards accepted a message sent after the kill: p50 {} ms, p99 {} ms, max {} ms, over {} kills.\n",
             percentile(&failovers, 50),
             percentile(&failovers, 99),
             percentile(&failovers, 100),
@@ -288,10 +287,7 @@ pub fn format_table(runs: &[Run]) -> String {
             .chars()
             .take(200)
             .collect();
-        table += &format!(
-            "\n- Seed {} at {} did not pass: {reason}",
-            run.seed, run.commit
-        );
+        table += &format!("\n- Seed {} at {} failed: {reason}", run.seed, run.commit);
     }
     table
 }
@@ -302,7 +298,7 @@ fn sorted(values: impl Iterator<Item = u64>) -> Vec<u64> {
     values
 }
 
-/// The percentile of sorted values.
+/// Returns a percentile of sorted values.
 fn percentile(sorted: &[u64], percent: usize) -> u64 {
     sorted[(sorted.len() * percent).div_ceil(100).max(1) - 1]
 }

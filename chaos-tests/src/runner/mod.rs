@@ -1,8 +1,9 @@
-//! One chaos run: a cluster under load, faults one after the other, a check of the history, and a verdict.
+//! A chaos run: a cluster under load, a sequence of faults, a check of the history, and a verdict.
 //!
-//! A fault lasts for its hold time and, where a majority is up, until enough messages were accepted and delivered under it.
-//! Otherwise the run fails. The cluster must recover from each fault before the next one, so that at most a minority of any
-//! shard is damaged. At the end every device must have every message, and every queue must be empty.
+//! Each fault lasts for its hold time and, if a majority is up, until enough messages have been
+//! accepted and delivered under it; otherwise the run fails. The cluster must recover from each
+//! fault before the next, so at most a minority of any shard is ever faulty. At the end, every
+//! device must have every message and every queue must be empty.
 
 pub mod catalog;
 mod combinable;
@@ -45,42 +46,43 @@ use crate::workload::{
     GroupWorkload, OfflineUsers, Reader, SignUpWorkload, Workload, WorkloadConfig,
 };
 
-/// Minimum of messages accepted while a fault lasts.
+/// Minimum number of messages accepted during a fault.
 pub const LIVENESS_ACCEPTED_MIN: u64 = 1_000;
-/// Minimum of entries delivered while a fault lasts.
+/// Minimum number of entries delivered during a fault.
 pub const LIVENESS_DELIVERED_MIN: u64 = 100;
-/// How much longer than its hold time a fault may last for these minimums.
+/// Time by which a fault may exceed its hold time to reach these minimums.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(90);
-/// Limit until nodes are ready again, including the copy of a shard.
+/// Timeout for nodes to become ready again, including copying a shard.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Limit until every device has every message, once the load has stopped sending.
+/// Timeout for every device to receive every message after the workload stops sending.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
-/// A device that looks for late copies goes offline after a silence of this length.
+/// Idle time after which a device that waits for late copies goes offline.
 const COPY_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Message ids remembered per sending device and shard. One device needs many, because it fills a queue repeatedly.
+/// Dedup entries per sending device and shard. One device needs many because it fills a queue
+/// repeatedly.
 const SENDER_IDS: usize = 100_000_000;
 const SHARDS: u32 = 8;
 const PIPELINE: usize = 48;
-/// Bound of a queue, low enough to be reached in a run.
+/// Queue limit, low enough to be reached during a run.
 const QUEUE_ENTRIES: usize = 10_000;
-/// The same for long round trips, where one sender fills its share one window at a time.
+/// Queue limit for long round trips, where a sender fills its share one window at a time.
 const WAN_QUEUE_ENTRIES: usize = 4_000;
 
-/// Options of a run.
+/// Options for a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The faults.
+    /// The faults to inject.
     pub scenario: Scenario,
-    /// Minimum duration of the run. The faults are repeated until it is reached.
+    /// Minimum duration of the run. The faults repeat until it has elapsed.
     pub min_duration: Duration,
     /// Minimum duration of each fault.
     pub hold: Duration,
-    /// Seed of all random choices.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// Number of nodes. Default: as many as the scenario needs.
+    /// Number of nodes. Defaults to what the scenario requires.
     pub nodes: Option<u16>,
-    /// Messages per second of all clients together. `None`: as many as the cluster accepts.
+    /// Total messages per second across all clients, or `None` for as many as the cluster accepts.
     pub rate: Option<f64>,
     /// Directory for the report.
     pub out: PathBuf,
@@ -89,13 +91,13 @@ pub struct Options {
 /// Runs the scenario.
 ///
 /// # Errors
-/// When the cluster does not start, so that there is nothing to judge.
+/// Fails if the cluster does not start, in which case there is no history to check.
 pub async fn run(options: &Options) -> Result<Verdict> {
     let requirements = options.scenario.requirements();
     let nodes = options.nodes.unwrap_or(requirements.nodes);
     ensure!(
         nodes >= requirements.nodes,
-        "{} needs at least {} nodes",
+        "{} requires at least {} nodes",
         options.scenario.name,
         requirements.nodes
     );
@@ -175,8 +177,9 @@ fn queue_entries(requirements: Requirements) -> usize {
     }
 }
 
-/// Settings that differ from the defaults: a low bound of queues; frequent comparisons of replicas; longer Raft times for a wide network; and for
-/// `needs.short` logs that are purged after 20 s, and tables that are rewritten every 10 s.
+/// Returns the non-default settings: a low queue limit, frequent consistency checks, longer Raft
+/// timeouts for a WAN and, if `fast_compaction` is required, logs purged after 20 s and tables
+/// rewritten every 10 s.
 fn settings(requirements: Requirements) -> String {
     let mut toml = format!(
         "[queue]\nentries_max = {}\nsender_ids_max = {SENDER_IDS}\n[raft]\nconsistency_check_interval_ms = 20000\n",
@@ -188,7 +191,8 @@ fn settings(requirements: Requirements) -> String {
     if requirements.fast_compaction {
         toml += "[storage]\npurge_deadline_ms = 60000\n";
     } else if requirements.membership {
-        // Nodes look every ten seconds where the files of users belong, and one that leaves waits for that.
+        // Nodes reconcile the placement of user files every ten seconds, and a leaving node waits
+        // for that.
         toml += "[storage]\npurge_deadline_ms = 600000\n";
     }
     if requirements.membership {
@@ -197,7 +201,7 @@ fn settings(requirements: Requirements) -> String {
     toml
 }
 
-/// Messages without end, until the load is stopped.
+/// Returns a configuration that sends messages until the workload is stopped.
 fn workload_config(options: &Options) -> WorkloadConfig {
     let rounds = options.scenario.faults.len() as u32;
     let per_fault = options.hold + LIVENESS_TIMEOUT + RECOVERY_TIMEOUT;
@@ -280,14 +284,14 @@ async fn run_workloads(
         offline_users.run(stop_rx.clone()),
         reader.run(stop_rx.clone()),
         async { xmpp_pair.run(stop_rx.clone()).await.context("XMPP") },
-        async { group.run(stop_rx.clone()).await.context("the group") },
+        async { group.run(stop_rx.clone()).await.context("group workload") },
         async {
             media
                 .run(&servers, stop_rx.clone())
                 .await
-                .context("the files")
+                .context("media workload")
         },
-        async { sdk.run(stop_rx.clone()).await.context("the SDK") },
+        async { sdk.run(stop_rx.clone()).await.context("SDK workload") },
         sign_ups,
         faults
     );
@@ -295,16 +299,19 @@ async fn run_workloads(
         workload
             .finish(DRAIN_TIMEOUT)
             .await
-            .context("the load failed")?;
+            .context("the workload failed")?;
         bail!("the load ended too early");
     }
     let (_, _, xmpp_messages, group_messages, files, sdk_stats, ..) = result?;
     log_progress(&format!(
-        "{xmpp_messages} messages arrived over XMPP, {group_messages} in a group, and {files} with files"
+        "delivered {xmpp_messages} XMPP messages, {group_messages} group messages and {files} messages with files"
     ));
     log_progress(&sdk_stats.to_string());
-    log_progress("the load has stopped sending; waiting until every device has every message");
-    // A client that waits in vain fails at the limit. The history then shows what is lost.
+    log_progress(
+        "the workload has stopped sending; waiting for every device to receive every message",
+    );
+    // A client that is missing messages fails at the deadline. The history then shows what was
+    // lost.
     let finish = workload.finish(DRAIN_TIMEOUT);
     let totals = with_timeout(DRAIN_TIMEOUT * 2, "the end of the load", finish).await??;
     log_progress(&format!(
@@ -329,8 +336,8 @@ fn sign_up_workload<'a>(
     })
 }
 
-/// Waits until every queue is empty. A copy of a message that a user's other device has sent may arrive after this device went
-/// offline, so the devices of the load go online again for such copies.
+/// Waits until every queue is empty. A copy of a message sent by a user's other device may arrive
+/// after this device went offline, so workload devices reconnect to collect such copies.
 async fn drain(ctx: &FaultContext, servers: &Servers, participants: &Participants) -> Result<()> {
     let special_users = [
         &participants.full_queue_user,
@@ -360,13 +367,13 @@ async fn drain(ctx: &FaultContext, servers: &Servers, participants: &Participant
     Ok(())
 }
 
-/// Receives and acknowledges what has arrived for a device that has every message.
+/// Receives and acks the remaining copies for a device that already has every message.
 async fn drain_copies(ctx: &FaultContext, servers: &Servers, device: &Credentials) -> Result<()> {
     let client = RecordingClient::listen(&ctx.cluster.history, servers.options(device), None)?;
     let mut last = None;
     while let Ok(Some(incoming)) = timeout(COPY_IDLE_TIMEOUT, client.next()).await {
         if matches!(incoming, Incoming::Delivery(_)) {
-            bail!("{} got a message again: {incoming:?}", device.user);
+            bail!("{} received a message again: {incoming:?}", device.user);
         }
         last = Some(incoming.cursor());
     }

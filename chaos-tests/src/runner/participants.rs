@@ -1,4 +1,4 @@
-//! Who takes part in a run.
+//! The users who take part in a run.
 
 use anyhow::{Context as _, Result, bail};
 use roost_client::{AccountClient, Accounts, Credentials, Trust};
@@ -7,10 +7,10 @@ use crate::test_cluster::TestCluster;
 use crate::workload::{MediaUser, MediaWorkload, SdkWorkload, XmppPair};
 use crate::xmpp::Account;
 
-/// Users of the load.
+/// Number of users in the main workload.
 const USERS: u32 = 10;
 
-/// The users of the load, and those with a part of their own.
+/// The users of the main workload, and those with special roles.
 pub(super) struct Participants {
     pub(super) devices: Vec<Credentials>,
     pub(super) writer: Credentials,
@@ -24,7 +24,7 @@ pub(super) struct Participants {
 }
 
 impl Participants {
-    /// The users of the load.
+    /// Returns the users of the main workload.
     pub(super) fn users(&self) -> Vec<String> {
         let users = self.devices.iter().map(|device| device.user.clone());
         let mut users: Vec<String> = users.collect();
@@ -33,7 +33,7 @@ impl Participants {
     }
 }
 
-/// Adds these users to the cluster.
+/// Adds all participants to the cluster.
 pub(super) async fn add_participants(
     cluster: &TestCluster,
     nodes: u16,
@@ -60,7 +60,7 @@ pub(super) async fn add_participants(
     })
 }
 
-/// A group, its owner's account, its members, and somebody who will come and go.
+/// A group, its owner's account, its permanent members, and a guest who joins and leaves.
 pub(super) struct GroupMembers {
     pub(super) group: String,
     pub(super) owner: AccountClient,
@@ -74,7 +74,7 @@ async fn add_group(cluster: &TestCluster) -> Result<GroupMembers> {
         let user = format!("+1555920{number}");
         devices.push(cluster.add_device(&user, "phone").await?);
     }
-    let guest = devices.pop().context("four people")?;
+    let guest = devices.pop().context("expected four users")?;
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let owner = accounts.login(&devices[0])?;
     let members = devices.iter().map(|device| device.user.clone()).collect();
@@ -87,7 +87,7 @@ async fn add_group(cluster: &TestCluster) -> Result<GroupMembers> {
     })
 }
 
-/// Two users who send files.
+/// Adds two users who exchange files.
 async fn add_media_users(cluster: &TestCluster, seed: u64) -> Result<MediaWorkload> {
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let add_user = async |user| {
@@ -102,7 +102,7 @@ async fn add_media_users(cluster: &TestCluster, seed: u64) -> Result<MediaWorklo
     })
 }
 
-/// Two users who have only a device with a password.
+/// Adds two users whose only device logs in with a password.
 async fn add_xmpp_pair(cluster: &TestCluster, nodes: u16, seed: u64) -> Result<XmppPair> {
     let Trust::File(certificate) = cluster.trust() else {
         bail!("the nodes have no certificate");
@@ -114,7 +114,10 @@ async fn add_xmpp_pair(cluster: &TestCluster, nodes: u16, seed: u64) -> Result<X
         xmpp_accounts.push(Account::add(&accounts, &phone).await?);
         accounts.login(&phone)?.remove_device("phone").await?;
     }
-    let [sender, receiver] = xmpp_accounts.try_into().ok().context("two people")?;
+    let [sender, receiver] = xmpp_accounts
+        .try_into()
+        .ok()
+        .context("expected two users")?;
     let nodes = (1..=nodes).map(|k| cluster.local.node(k).xmpps_address());
     Ok(XmppPair {
         nodes: nodes.collect(),

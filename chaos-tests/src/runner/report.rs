@@ -1,4 +1,4 @@
-//! The results of a run: the verdict as a JSON object, and an HTML page.
+//! The results of a run: a JSON verdict and an HTML report.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
@@ -14,12 +14,12 @@ use super::{Options, fault_stats};
 use crate::checker::{Subject, Violation};
 use crate::history::{ClientId, Device, Event, Record};
 
-/// Violations on the page, and events shown around each.
+/// Number of violations in the report, and of related events shown for each.
 const VIOLATIONS_SHOWN: usize = 20;
 const CONTEXT_EVENTS: usize = 30;
-/// How far from a violation's place other places are shown.
+/// Maximum distance in seqs from a violation for an entry to be shown.
 const CONTEXT_SEQS: u64 = 3;
-/// Number of gaps in service that are listed.
+/// Number of outages listed.
 const OUTAGES_SHOWN: usize = 10;
 /// Size of the charts.
 const CHART_WIDTH: f64 = 1000.0;
@@ -30,25 +30,25 @@ const CHART_HEIGHT: f64 = 180.0;
 pub struct Verdict {
     /// Name of the scenario.
     pub scenario: String,
-    /// Its seed.
+    /// The run's seed.
     pub seed: u64,
     /// Number of messages accepted.
     pub accepted: u64,
-    /// Messages accepted and lost, or removed before every device had them.
+    /// Messages that were accepted and then lost, or removed before every device received them.
     pub lost: usize,
-    /// Messages that a client saw twice although it keeps its cursor.
+    /// Messages that a client received twice even though it retained its cursor.
     pub duplicated: usize,
-    /// Messages out of order, or missing between others.
+    /// Messages that were out of order or missing from the middle of a sequence.
     pub reordered: usize,
     /// All other violations.
     pub other_violations: usize,
-    /// The longest time in which a shard with a majority did not answer a waiting client.
+    /// Longest time in which a shard with a majority did not respond to a waiting client.
     pub longest_unavailable_ms: u64,
-    /// Other failures: too little traffic, no recovery, a fault without effect.
+    /// Other failures: insufficient traffic, no recovery, or a fault without effect.
     pub failures: Vec<String>,
-    /// The longest such times, longest first.
+    /// The longest outages, in descending order.
     pub windows: Vec<OutageWindow>,
-    /// Totals of each fault.
+    /// Totals for each fault.
     pub sums: Vec<FaultSummary>,
     /// Every run of every fault.
     #[serde(skip)]
@@ -57,18 +57,18 @@ pub struct Verdict {
     violations: Vec<Violation>,
 }
 
-/// A time in which a shard with a majority did not answer a waiting client.
+/// An interval in which a shard with a majority did not respond to a waiting client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct OutageWindow {
     /// The shard.
     pub shard: u32,
-    /// Its start, since the start of the history.
+    /// Start time, relative to the start of the history.
     pub at_ms: u64,
-    /// Its duration.
+    /// Duration.
     pub ms: u64,
 }
 
-/// The longest windows.
+/// Returns the longest outages.
 fn longest_outages(outages: &[Outage]) -> Vec<OutageWindow> {
     let mut windows: Vec<OutageWindow> = outages
         .iter()
@@ -113,7 +113,7 @@ impl Verdict {
                     | Violation::QueueGap { .. }
             )
         });
-        // A message that is sent again is accepted again, but counts once.
+        // A resent message is accepted again but counts only once.
         let accepted: HashSet<_> = history
             .iter()
             .filter_map(|record| match &record.event {
@@ -142,13 +142,13 @@ impl Verdict {
         }
     }
 
-    /// Whether the run had no violation and no other failure.
+    /// Whether the run had no violations and no other failures.
     #[must_use]
     pub fn passed(&self) -> bool {
         self.violations.is_empty() && self.failures.is_empty()
     }
 
-    /// Failures and violations as text.
+    /// Returns the failures and violations as text.
     #[must_use]
     pub fn failure_reasons(&self) -> Vec<String> {
         let violations = self
@@ -159,12 +159,12 @@ impl Verdict {
         self.failures.iter().cloned().chain(violations).collect()
     }
 
-    /// The verdict as one line of JSON.
+    /// Serializes the verdict as one line of JSON.
     ///
     /// # Errors
-    /// Never: the verdict is plain data.
+    /// Never fails in practice, because the verdict is plain data.
     pub fn to_json(&self) -> Result<String> {
-        serde_json::to_string(self).context("cannot write the verdict as JSON")
+        serde_json::to_string(self).context("failed to serialize the verdict")
     }
 }
 
@@ -177,7 +177,7 @@ pub(super) fn write(
 ) -> Result<()> {
     fs::write(directory.join("verdict.json"), verdict.to_json()?)?;
     let page = render_page(options, history, verdict)?;
-    fs::write(directory.join("report.html"), page).context("cannot write the report")
+    fs::write(directory.join("report.html"), page).context("failed to write the report")
 }
 
 fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Result<String> {
@@ -272,7 +272,7 @@ fn render_faults(page: &mut String, verdict: &Verdict) -> Result<()> {
     Ok(())
 }
 
-/// A line chart over seconds, with the faults shaded.
+/// Renders a per-second line chart with the faults shaded.
 fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usize) -> String {
     let max = lines.iter().flat_map(|(_, values)| values).max();
     let max = (*max.unwrap_or(&1)).max(1) as f64;
@@ -318,7 +318,7 @@ fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usiz
     )
 }
 
-/// The events that concern a violation, each after the latest fault event before it.
+/// Returns the events related to a violation, each preceded by the most recent fault event.
 fn related_events(history: &[Record], violation: &Violation) -> Result<String> {
     let mut devices = BTreeMap::new();
     let (mut lines, mut fault, mut count) = (String::new(), None, 0);
@@ -347,7 +347,7 @@ fn related_events(history: &[Record], violation: &Violation) -> Result<String> {
     Ok(lines)
 }
 
-/// Whether an event concerns the subject of a violation.
+/// Whether an event relates to the subject of a violation.
 fn is_related(event: &Event, subject: Subject<'_>, devices: &BTreeMap<ClientId, &Device>) -> bool {
     match (event, subject) {
         (
@@ -405,8 +405,8 @@ mod tests {
     use crate::checker;
     use crate::history::{Digest, MessageRef};
 
-    /// Goal: the page shows only the message of the violation, not another one with the same id. Method: two devices send
-    /// "a" to one recipient; one of the messages is lost.
+    /// The report shows only the violating message, not another with the same id. Two devices send
+    /// "a" to one recipient, and one of the messages is lost.
     #[test]
     fn shows_only_events_related_to_violation() -> Result<()> {
         let device = |user: &str| Device {

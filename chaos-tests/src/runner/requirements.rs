@@ -1,31 +1,33 @@
-//! What faults need from the cluster.
+//! Cluster requirements of faults.
 
-/// What must be prepared before the nodes start.
+/// Setup that is required before the nodes start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Requirements {
     /// Minimum number of nodes.
     pub nodes: u16,
-    /// Longer Raft times, for a wide network.
+    /// Longer Raft timeouts, for a WAN.
     pub wan: bool,
-    /// Root, to limit memory and to mount file systems.
+    /// Root privileges, to limit memory and mount file systems.
     pub root: bool,
-    /// A separate file system for each node, which can lose power, fill up, freeze and fail. Needs root too.
+    /// A separate file system for each node, which can lose power, fill up, freeze and fail. Also
+    /// requires root.
     pub disks: bool,
-    /// Logs and tables that are rewritten within seconds, so that snapshots are sent and all of a table is read soon.
+    /// Logs and tables are rewritten within seconds, so that snapshots are sent and every table is
+    /// soon read in full.
     pub fast_compaction: bool,
     /// A separate wall clock for each node.
     pub clocks: bool,
-    /// Nodes with a low limit of open files.
+    /// A low open file limit for the nodes.
     pub low_file_limit: bool,
     /// Syncs that can be delayed.
     pub slow_syncs: bool,
-    /// Hosts for nodes that join later, and a zone for each node. Only three nodes create the cluster. Such a fault changes the
-    /// cluster for the faults after it.
+    /// Spare hosts for nodes that join later, and a zone for each node. Only three nodes bootstrap
+    /// the cluster. Such a fault changes the cluster for all later faults.
     pub membership: bool,
 }
 
 impl Requirements {
-    /// The needs of both.
+    /// Returns the combined requirements of both.
     #[must_use]
     pub fn union(self, other: Self) -> Self {
         Self {
@@ -42,7 +44,7 @@ impl Requirements {
     }
 }
 
-/// Three nodes without special needs.
+/// Three nodes with no special setup.
 pub(super) const BASIC: Requirements = Requirements {
     nodes: 3,
     wan: false,
@@ -70,7 +72,7 @@ pub(super) const COMBINED: Requirements = Requirements {
     ..FAST_COMPACTION
 };
 pub(super) const FIVE_NODES: Requirements = Requirements { nodes: 5, ..BASIC };
-/// Four nodes, with three replicas of each shard.
+/// Four nodes, with three replicas per shard.
 pub(super) const FOUR_NODES: Requirements = Requirements { nodes: 4, ..CLOCKS };
 pub(super) const DISKS: Requirements = Requirements {
     root: true,

@@ -3,33 +3,33 @@
 use super::catalog::{FAULTS, FaultSpec};
 use super::requirements::{BASIC, Requirements};
 
-/// Faults that run one after the other on one cluster.
+/// Faults that run in sequence on one cluster.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    /// Its name.
+    /// The scenario's name.
     pub name: String,
-    /// The faults, in this order.
+    /// The faults, in order.
     pub faults: Vec<FaultSpec>,
-    /// Whether people sign up during the faults.
+    /// Whether users sign up during the faults.
     pub has_sign_ups: bool,
 }
 
 impl Scenario {
-    /// The combined needs of all its faults.
+    /// Returns the combined requirements of all faults.
     #[must_use]
     pub fn requirements(&self) -> Requirements {
         let requirements = self.faults.iter().map(|spec| spec.requirements);
         requirements.fold(BASIC, Requirements::union)
     }
 
-    /// The names of its faults, joined with `+`, as [`named`] accepts them.
+    /// Returns the fault names joined with `+`, in the form that [`parse`] accepts.
     #[must_use]
     pub fn fault_names(&self) -> String {
         let names: Vec<&str> = self.faults.iter().map(|spec| spec.name).collect();
         names.join("+")
     }
 
-    /// The names of those that need root.
+    /// Returns the names of the faults that require root.
     #[must_use]
     pub fn faults_requiring_root(&self) -> Vec<&'static str> {
         let needs_root = self.faults.iter().filter(|spec| spec.requirements.root);
@@ -37,17 +37,17 @@ impl Scenario {
     }
 }
 
-/// The scenario in which people sign up.
+/// The scenario in which users sign up.
 const ACCOUNTS: &str = "accounts";
-/// The scenario with every fault for three nodes, and the same without those that need root.
+/// The scenario with every three-node fault, and its variant without the faults that require root.
 const SMOKE: &str = "smoke";
 const ROOTLESS: &str = "rootless";
 
-/// Scenarios of several faults: name, description, and faults or other sets.
+/// Multi-fault scenarios: name, description, and the faults or sets that they contain.
 const SETS: &[(&str, &str, &[&str])] = &[
     (
         SMOKE,
-        "every fault for three nodes once, on one cluster",
+        "every three-node fault once, on one cluster",
         &[
             "processes",
             "partitions",
@@ -63,7 +63,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         ACCOUNTS,
-        "people sign up, guess PINs, and lose devices, while nodes are killed and cut off",
+        "users sign up, guess PINs and lose devices while nodes are killed and partitioned",
         &[
             "kill-leader*4",
             "isolate-leader*3",
@@ -76,12 +76,12 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "gate-kills",
-        "200 kills of leaders, to measure elections (with --rate 0 --hold 0)",
+        "200 leader kills, to measure elections (with --rate 0 --hold 0)",
         &["kill-leader*200"],
     ),
     (
         "gate-partitions",
-        "50 isolated leaders, one-way cuts, stalling disks (with --rate 0 --hold 2)",
+        "50 isolated leaders, asymmetric partitions, stalling disks (with --rate 0 --hold 2)",
         &[
             "isolate-leader*50",
             "one-way-out*10",
@@ -102,7 +102,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "partitions",
-        "every shape of partition, and connection resets",
+        "every kind of partition, and connection resets",
         &[
             "partition-majority",
             "isolate-leader",
@@ -115,7 +115,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "links",
-        "lost packets and low bandwidth",
+        "packet loss and low bandwidth",
         &["loss-light", "loss-heavy", "bandwidth"],
     ),
     (
@@ -136,7 +136,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "corruption",
-        "damaged data: on disks, in transit, or a wiped disk",
+        "data corruption on disk or in transit, and a wiped disk",
         &[
             "disk-wipe",
             "flipped-log",
@@ -151,22 +151,22 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "combined",
-        "two and three faults at the same time, drawn from the seed",
+        "two and three concurrent faults, chosen from the seed",
         &["pair*3", "triple*3"],
     ),
     (
         "known-loss-cases",
-        "experiments in which other servers lose acknowledged messages",
+        "cases in which other servers lose acknowledged messages",
         &["receiver-killed", "link-dead", "all-killed"],
     ),
     (
         "clocks",
-        "wrong wall clocks",
+        "wall clock skew",
         &["clock-minutes", "clock-years", "clock-drift"],
     ),
     (
         "membership",
-        "3 nodes become 5, 7 and again 3; disks, a zone and addresses are lost",
+        "the cluster grows from 3 to 5 to 7 nodes and shrinks back to 3; disks, a zone and addresses are lost",
         &[
             "bootstrap-race",
             "join",
@@ -182,12 +182,13 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "wan",
-        "long round trips, with longer Raft times",
+        "long round trips, with longer Raft timeouts",
         &["jitter", "latency"],
     ),
 ];
 
-/// Finds a scenario by name: a set, a single fault, or several of these joined with `+`, on one cluster.
+/// Parses a scenario name: a set, a single fault, or several of these joined with `+` to run on one
+/// cluster.
 #[must_use]
 pub fn parse(name: &str) -> Option<Scenario> {
     let mut faults = Vec::new();
@@ -209,7 +210,7 @@ pub fn parse(name: &str) -> Option<Scenario> {
     })
 }
 
-/// The faults of a set, or of one name.
+/// Expands a set or fault name into its faults.
 fn expand(name: &str) -> Vec<FaultSpec> {
     match SETS.iter().find(|(set, _, _)| *set == name) {
         Some((_, _, faults)) => faults.iter().flat_map(|name| expand(name)).collect(),
@@ -217,7 +218,7 @@ fn expand(name: &str) -> Vec<FaultSpec> {
     }
 }
 
-/// Parses `kill-one*20` as twenty times `kill-one`.
+/// Parses `kill-one*20` as 20 repetitions of `kill-one`.
 fn parse_repeated(name: &str) -> Vec<FaultSpec> {
     let (name, count) = match name.split_once('*') {
         Some((name, count)) => (name, count.parse().unwrap_or(0)),
@@ -230,14 +231,14 @@ fn find_fault(name: &str) -> Option<FaultSpec> {
     FAULTS.iter().find(|spec| spec.name == name).copied()
 }
 
-/// Name and description of every scenario.
+/// Returns the name and description of every scenario.
 #[must_use]
 pub fn list() -> Vec<(&'static str, &'static str)> {
     let sets = SETS
         .iter()
         .map(|(name, description, _)| (*name, *description));
     let single_faults = FAULTS.iter().map(|spec| (spec.name, spec.description));
-    let rootless = (ROOTLESS, "the faults of `smoke` that need no root");
+    let rootless = (ROOTLESS, "the faults in `smoke` that do not require root");
     sets.chain([rootless]).chain(single_faults).collect()
 }
 
@@ -261,7 +262,7 @@ mod tests {
         });
         assert_eq!(rootless, Some((35, 0)));
         assert!(parse("no-such-thing").is_none());
-        // The scenarios of every test run, see `cargo xtask test`.
+        // The scenarios that `cargo xtask test` runs.
         let regular = parse(
             "smoke+wan+kill-half+kill-minority+pair+triple+backup-restore+mixed-versions+membership",
         )

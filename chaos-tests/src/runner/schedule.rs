@@ -1,4 +1,4 @@
-//! The faults of a run, one after the other: each is injected, proved, held under load and healed.
+//! Runs faults in sequence: each is injected, verified, held under load, and healed.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::nemesis::{Fault, FaultContext};
 use crate::test_cluster::{poll_until, with_timeout};
 use crate::workload::Workload;
 
-/// Maximum repetitions of a fault that the cluster repairs by itself, to reach these minimums.
+/// Maximum number of times that a self-healing fault is injected to reach the liveness minimums.
 const INJECTIONS_MAX: usize = 10;
-/// Interval of the checks while a fault lasts.
+/// Polling interval while a fault is active.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Messages accepted before the first fault, and between two faults.
+/// Number of messages accepted before the first fault and between faults.
 const QUIET_ACCEPTED: u64 = 500;
 
 pub(super) async fn run_faults(
@@ -34,7 +34,8 @@ pub(super) async fn run_faults(
     let mut number = 0;
     loop {
         for spec in &options.scenario.faults {
-            // A new generator for each fault: how many numbers the previous fault drew depends on timing.
+            // Reseed for each fault, because the number of random values that the previous fault
+            // consumed depends on timing.
             number += 1;
             ctx.rng = StdRng::seed_from_u64(options.seed ^ (number << 32));
             run_fault(options, ctx, workload, *spec)
@@ -48,7 +49,7 @@ pub(super) async fn run_faults(
     }
 }
 
-/// Waits until the load has run for a while without a fault.
+/// Waits until the workload has made some progress without a fault.
 async fn wait_quiet_period(workload: &Workload) -> Result<()> {
     let before = workload.progress().accepted();
     poll_until(
@@ -75,7 +76,7 @@ async fn run_fault(
             return Ok(());
         }
     }
-    bail!("too few messages were accepted or delivered in {INJECTIONS_MAX} strikes of the fault")
+    bail!("too few messages were accepted or delivered in {INJECTIONS_MAX} injections of the fault")
 }
 
 async fn inject_and_heal(
@@ -96,38 +97,44 @@ async fn inject_and_heal(
         mends_itself: fault.is_self_healing(),
     });
     log_progress(&format!("{}: {}", spec.name, fault.description()));
-    fault.inject(ctx).await.context("injecting the fault")?;
-    let evidence = fault.verify(ctx).await.context("proving the fault")?;
-    log_progress(&format!("  proved: {evidence}"));
+    fault
+        .inject(ctx)
+        .await
+        .context("failed to inject the fault")?;
+    let evidence = fault
+        .verify(ctx)
+        .await
+        .context("failed to verify the fault")?;
+    log_progress(&format!("  verified: {evidence}"));
     ctx.cluster
         .history
         .record(Event::FaultProved { proof: evidence });
     let held = if fault.is_self_healing() {
-        // Waiting after the repair would count time without a fault.
+        // Waiting after the repair would count fault-free time.
         Ok(())
     } else {
         hold_fault(options, ctx, workload, fault.as_mut()).await
     };
     ctx.cluster.history.record(Event::FaultEnds);
-    // Heal the fault also after a failure, so that later errors have no second cause.
-    fault.heal(ctx).await.context("healing the fault")?;
-    held.context("while the fault lasted")?;
+    // Heal even after a failure, so that later errors have only one possible cause.
+    fault.heal(ctx).await.context("failed to heal the fault")?;
+    held.context("while the fault was active")?;
     let start = Instant::now();
     with_timeout(
         RECOVERY_TIMEOUT,
-        "every node is ready and every shard has all its replicas",
+        "every node is ready and every shard is fully replicated",
         ctx.wait_healthy(),
     )
     .await??;
     ctx.cluster.history.record(Event::Recovered);
     log_progress(&format!(
-        "  healed; the cluster was whole after {} ms",
+        "  healed; the cluster was healthy after {} ms",
         start.elapsed().as_millis()
     ));
     Ok(())
 }
 
-/// Progress of the load at one moment.
+/// A snapshot of the workload's progress.
 #[derive(Clone, Copy)]
 struct Traffic {
     accepted: u64,
@@ -148,7 +155,8 @@ impl Traffic {
     }
 }
 
-/// Waits until the hold time is over, the fault's steps are done, and the minimum of traffic is reached.
+/// Waits until the hold time has elapsed, the fault's steps are complete, and the minimum traffic
+/// is reached.
 async fn hold_fault(
     options: &Options,
     ctx: &mut FaultContext,
@@ -169,7 +177,7 @@ async fn hold_fault(
         }
         ensure!(
             start.elapsed() < options.hold + LIVENESS_TIMEOUT,
-            "too little traffic: {} accepted and {} delivered in {:?}, of {LIVENESS_ACCEPTED_MIN} and {LIVENESS_DELIVERED_MIN}",
+            "insufficient traffic: {} accepted and {} delivered in {:?}, expected at least {LIVENESS_ACCEPTED_MIN} and {LIVENESS_DELIVERED_MIN}",
             now.accepted - before.accepted,
             now.delivered - before.delivered,
             start.elapsed()

@@ -1,11 +1,11 @@
-//! Throughput and latency over time, for the charts of a report.
+//! Throughput and latency over time, for the report's charts.
 
 use std::collections::BTreeMap;
 
 use super::fault_stats::is_timed;
 use crate::history::{Event, Record};
 
-/// Accepted messages, delivered entries, and the time from send to accepted, for each second.
+/// Returns the accepted messages, delivered entries and accept latency for each second.
 #[must_use]
 pub fn per_second(history: &[Record]) -> Vec<Sample> {
     let mut samples: Vec<Sample> = Vec::new();
@@ -41,15 +41,15 @@ pub fn per_second(history: &[Record]) -> Vec<Sample> {
     samples
 }
 
-/// One second of a run.
+/// Statistics for one second of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sample {
     /// Messages accepted.
     pub accepted: u64,
     /// Entries delivered.
     pub delivered: u64,
-    /// Median time from send to accepted.
+    /// Median latency from send to accept.
     pub median_ms: u64,
-    /// Longest time from send to accepted.
+    /// Maximum latency from send to accept.
     pub max_ms: u64,
 }

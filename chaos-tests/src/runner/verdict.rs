@@ -1,4 +1,4 @@
-//! The end of a run: the checker's violations, the bounds of outages, and the report.
+//! Evaluates a finished run: runs the checker, enforces the outage limits, and writes the report.
 
 use anyhow::Result;
 
@@ -10,16 +10,17 @@ use super::{
 use crate::checker;
 use crate::nemesis::{self, FaultContext};
 
-/// Longest allowed silence of a shard with a majority. Usual silences are far shorter.
+/// Longest allowed outage of a shard with a majority. Typical outages are far shorter.
 const UNAVAILABLE_MAX_MS: u64 = 30_000;
-/// The same for [`SERVED_SOON`], where only a leader is gone: ten times the usual silence.
+/// Longest allowed outage under [`FAILOVER_FAULTS`], which only remove a leader: ten times the
+/// typical outage.
 const FAILOVER_UNAVAILABLE_MAX_MS: u64 = 10_000;
 const FAILOVER_FAULTS: [&str; 4] = ["kill-one", "kill-leader", "pause-leader", "isolate-leader"];
-/// C8, checked from [`KILLS_MIN`] kills on: the 99th percentile of the time until a dead leader's shards accept messages
-/// again.
+/// Limit on the 99th percentile of the time until a dead leader's shards accept messages again
+/// (C8). Enforced once there are [`KILLS_MIN`] kills.
 const FAILOVER_P99_MAX_MS: u64 = 2_000;
 const KILLS_MIN: usize = 100;
-/// Longest part of a scenario's name in the name of its report directory.
+/// Maximum length of the scenario name within the name of its report directory.
 const NAME_MAX: usize = 60;
 
 pub(super) async fn evaluate(
@@ -58,12 +59,13 @@ pub(super) async fn evaluate(
     Ok(verdict)
 }
 
-/// Checks that each fault was proved, that the load went on, and that no shard was silent for too long.
+/// Checks that each fault was verified, that the workload made progress, and that no shard was
+/// unavailable for too long.
 fn check_liveness(all_stats: &[FaultStats]) -> Vec<String> {
     let mut failures = Vec::new();
     for stats in all_stats {
         let name = &stats.fault;
-        // When the cluster repairs a fault by itself, several strikes count as one fault.
+        // All injections of a self-healing fault count as one fault.
         let is_same_fault = |other: &&FaultStats| {
             std::ptr::eq(*other, stats) || stats.mends_itself && other.fault == stats.fault
         };
@@ -71,12 +73,12 @@ fn check_liveness(all_stats: &[FaultStats]) -> Vec<String> {
         let accepted: u64 = injections().map(|stats| stats.accepted).sum();
         let delivered: u64 = injections().map(|stats| stats.delivered).sum();
         if stats.proof.is_empty() {
-            failures.push(format!("{name}: the fault has no proof of its effect"));
+            failures.push(format!("{name}: the fault's effect was not verified"));
         } else if stats.majority
             && (accepted < LIVENESS_ACCEPTED_MIN || delivered < LIVENESS_DELIVERED_MIN)
         {
             failures.push(format!(
-                "too little traffic under {name}: {accepted} accepted, {delivered} delivered"
+                "insufficient traffic during {name}: {accepted} accepted, {delivered} delivered"
             ));
         }
         let outage_max_ms = if FAILOVER_FAULTS.contains(&name.as_str()) {
@@ -86,7 +88,7 @@ fn check_liveness(all_stats: &[FaultStats]) -> Vec<String> {
         };
         if stats.longest_unavailable_ms > outage_max_ms {
             failures.push(format!(
-                "a shard with a majority did not answer for {} ms around {name}",
+                "a shard with a majority was unavailable for {} ms around {name}",
                 stats.longest_unavailable_ms
             ));
         }
@@ -94,9 +96,9 @@ fn check_liveness(all_stats: &[FaultStats]) -> Vec<String> {
     failures
 }
 
-/// Checks that the replicas, which compare their states all the time, have found no difference.
+/// Checks that the replicas' continuous consistency checks found no divergence.
 fn check_divergence(ctx: &FaultContext) -> Option<String> {
-    // A host whose node has never run has no log.
+    // A host whose node never ran has no log.
     let mut logs = (1..=ctx.nodes()).filter_map(|k| ctx.cluster.log(k).ok());
     logs.find_map(|log| {
         let line = log
@@ -106,7 +108,7 @@ fn check_divergence(ctx: &FaultContext) -> Option<String> {
     })
 }
 
-/// Checks how fast the shards of dead leaders accept messages again.
+/// Checks how quickly the shards of killed leaders accept messages again.
 fn check_failover_time(all_stats: &[FaultStats]) -> Option<String> {
     let mut times: Vec<u64> = all_stats
         .iter()
@@ -117,7 +119,7 @@ fn check_failover_time(all_stats: &[FaultStats]) -> Option<String> {
     let is_slow = times.len() >= KILLS_MIN && times[p99_index] > FAILOVER_P99_MAX_MS;
     is_slow.then(|| {
         format!(
-            "after {} kills of leaders the 99th percentile of the time until their shards accepted again is {} ms",
+            "p99 failover time over {} leader kills is {} ms",
             times.len(),
             times[p99_index]
         )

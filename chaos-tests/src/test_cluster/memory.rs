@@ -1,4 +1,4 @@
-//! Memory of a node, as the kernel counts it.
+//! Memory usage of a node, as reported by the kernel.
 
 use std::fs;
 
@@ -7,18 +7,18 @@ use anyhow::{Context as _, Result};
 use super::TestCluster;
 
 impl TestCluster {
-    /// Current memory of node `k`, in KiB.
+    /// Returns the resident memory of node `k`, in KiB.
     ///
     /// # Errors
-    /// When the node does not run.
+    /// Fails if the node is not running.
     pub fn memory_kib(&self, k: u16) -> Result<u64> {
         self.read_status_kib(k, "VmRSS:")
     }
 
-    /// Highest memory that the process of node `k` has had, in KiB.
+    /// Returns the peak resident memory of node `k`'s process, in KiB.
     ///
     /// # Errors
-    /// When the node does not run.
+    /// Fails if the node is not running.
     pub fn peak_memory_kib(&self, k: u16) -> Result<u64> {
         self.read_status_kib(k, "VmHWM:")
     }
@@ -29,7 +29,7 @@ impl TestCluster {
         let value = status.lines().find_map(|line| line.strip_prefix(key));
         let kib = value.and_then(|rest| rest.split_whitespace().next());
         Ok(kib
-            .context("/proc does not give the node's memory")?
+            .context("/proc does not report the node's memory usage")?
             .parse()?)
     }
 }

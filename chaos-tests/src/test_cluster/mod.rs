@@ -1,8 +1,8 @@
-//! A cluster under test with everything that a test needs: the binary from `ROOST_BIN`, free ports, a directory, a history,
-//! accounts, and the leaders of shards.
+//! A cluster under test, with everything that a test needs: the binary from `ROOST_BIN`, free
+//! ports, a directory, a history, accounts, and shard leader lookup.
 //!
-//! The directory with node logs, data and history is removed after [`TestCluster::pass`]. Otherwise it is kept, and its path is
-//! printed.
+//! [`TestCluster::finish`] removes the directory with the node logs, data and history. Otherwise
+//! the directory is kept and its path is printed.
 
 mod memory;
 mod secrets;
@@ -35,12 +35,12 @@ use crate::peer_capture::KeyLog;
 
 /// Environment variable with the path of the binary under test.
 const BINARY_VARIABLE: &str = "ROOST_BIN";
-/// Limit until a shard has a leader again, or a node is ready again, on a busy machine.
+/// Timeout for a shard to elect a leader or a node to become ready again, on a busy machine.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The file with the keys of connections between nodes.
+/// File that holds the TLS keys of peer connections.
 const KEY_LOG: &str = "keys";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of violations that are printed. The history contains all of them.
+/// Number of violations to print. All of them can be found from the history.
 const VIOLATIONS_SHOWN: usize = 20;
 
 /// A cluster under test.
@@ -61,7 +61,7 @@ impl TestCluster {
     /// Starts a cluster and waits until it is ready.
     ///
     /// # Errors
-    /// When there is no binary to test, or a node does not become ready.
+    /// Fails if the binary under test is missing or a node does not become ready.
     pub async fn start(setup: Setup) -> Result<Self> {
         let mut cluster = Self::prepare(setup, |config| config)?;
         cluster.local.start_all()?;
@@ -69,16 +69,16 @@ impl TestCluster {
         Ok(cluster)
     }
 
-    /// Describes a cluster and lets the caller adapt it. Starts nothing.
+    /// Prepares a cluster without starting it. `configure` can adjust its configuration.
     ///
     /// # Errors
-    /// When there is no binary to test, no free port or no room for files.
+    /// Fails if the binary under test is missing, no port is free, or files cannot be created.
     pub fn prepare(setup: Setup, configure: impl FnOnce(Config) -> Config) -> Result<Self> {
         let lock = setup.exclusive.then(acquire_exclusive_lock).transpose()?;
         let directory = tempfile::Builder::new()
             .prefix("roost-lab-")
             .tempdir()
-            .context("no temporary directory")?;
+            .context("failed to create a temporary directory")?;
         let mut config = Config::new(binary()?, directory.path().join("cluster"))
             .nodes(setup.nodes)
             .shards(setup.shards)
@@ -95,7 +95,7 @@ impl TestCluster {
         for k in 1..=setup.nodes {
             let env = &mut cluster.node_mut(k).overrides_mut().env;
             env.insert("SSLKEYLOGFILE".into(), keys.clone().into());
-            // Few users send the whole load.
+            // Disable the rate limits, because a few users generate the entire load.
             for limit in ["MESSAGES", "BYTES"] {
                 env.insert(
                     format!("ROOST_SESSION__{limit}_PER_SECOND").into(),
@@ -114,57 +114,57 @@ impl TestCluster {
         })
     }
 
-    /// A directory for the test's files.
+    /// Returns a directory for the test's files.
     ///
     /// # Panics
-    /// Never: the directory exists as long as the lab.
+    /// Never panics: the directory lives as long as the cluster.
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory
             .as_ref()
-            .expect("the directory exists until the lab is dropped")
+            .expect("the directory exists until the cluster is dropped")
             .path()
     }
 
-    /// The nodes' certificate, if clients are encrypted.
+    /// Returns the trust settings for clients: the nodes' certificate if TLS is enabled.
     #[must_use]
     pub fn trust(&self) -> Trust {
         self.trust.clone()
     }
 
-    /// The nodes, for clients.
+    /// Returns the nodes' client endpoints.
     #[must_use]
     pub fn servers(&self) -> Servers {
         let nodes = self.local.nodes().iter();
         Servers::new(nodes.map(roost_local::Node::client_address), self.trust())
     }
 
-    /// The keys of the connections between the nodes.
+    /// Returns the TLS key log for peer connections.
     #[must_use]
     pub fn key_log(&self) -> KeyLog {
         KeyLog::new(self.directory().join(KEY_LOG))
     }
 
-    /// An administrator's client that may ask any node.
+    /// Returns an admin client that may query any node.
     ///
     /// # Errors
-    /// When the cluster has written no token.
+    /// Fails if the cluster has not written its admin token.
     pub fn admin(&self) -> Result<Admin> {
         let token = self.local.admin_token()?;
         Ok(Admin::new(self.local.admin_urls(), &token)?)
     }
 
-    /// Adds a device. The first device of a user also creates the account.
+    /// Adds a device. A user's first device also creates the account.
     ///
     /// # Errors
-    /// When the cluster rejects.
+    /// Fails if the cluster rejects the request.
     pub async fn add_device(&self, user: &str, name: &str) -> Result<Credentials> {
         let key = Credentials::generate_key();
         let added = self
             .admin()?
             .add_device(user, name, key.clone())
             .await
-            .with_context(|| format!("cannot add device {name} of {user}"))?;
+            .with_context(|| format!("failed to add device {name} for {user}"))?;
         let credentials = Credentials {
             user: user.to_owned(),
             device: added.device,
@@ -181,31 +181,31 @@ impl TestCluster {
     /// Removes a device.
     ///
     /// # Errors
-    /// When the cluster rejects.
+    /// Fails if the cluster rejects the request.
     pub async fn remove_device(&self, credentials: &Credentials) -> Result<()> {
         let device = device(credentials);
         self.history.record(Event::DeviceRemoved { device });
         let admin = self.admin()?;
         let removed = admin.remove_device(&credentials.user, &credentials.device_name);
-        removed.await.context("cannot remove the device")
+        removed.await.context("failed to remove the device")
     }
 
-    /// Options of a client that may connect to any node.
+    /// Returns options for a client that may connect to any node.
     #[must_use]
     pub fn client_options(&self, credentials: &Credentials) -> Options {
         self.servers().options(credentials)
     }
 
-    /// Options of a client that connects to node `k` only.
+    /// Returns options for a client that connects only to node `k`.
     #[must_use]
     pub fn client_options_via(&self, k: u16, credentials: &Credentials) -> Options {
         self.servers().only(&[k]).options(credentials)
     }
 
-    /// The number of entries in a user's queue, as the cluster counts them.
+    /// Returns the number of entries in a user's queue, as reported by the cluster.
     ///
     /// # Errors
-    /// When the cluster does not answer or there is no such user.
+    /// Fails if the cluster does not respond or the user does not exist.
     pub async fn queued_entries(&self, user: &str) -> Result<u64> {
         let mut entries = None;
         self.admin()?
@@ -218,10 +218,10 @@ impl TestCluster {
         entries.with_context(|| format!("{user} is not among the accounts"))
     }
 
-    /// Waits until a user's queue holds `wanted` entries.
+    /// Waits until a user's queue holds `expected` entries.
     ///
     /// # Errors
-    /// When it does not in time. The error says how many entries it holds.
+    /// Fails on timeout. The error reports the actual number of entries.
     pub async fn wait_queued(&self, user: &str, expected: u64) -> Result<()> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
@@ -231,26 +231,27 @@ impl TestCluster {
             }
             ensure!(
                 Instant::now() < deadline,
-                "the queue holds {entries} entries, not {expected}, after {RECOVERY_TIMEOUT:?}"
+                "the queue holds {entries} entries, expected {expected}, after {RECOVERY_TIMEOUT:?}"
             );
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The log of node `k`, over all its starts.
+    /// Returns the log of node `k`, across all restarts.
     ///
     /// # Errors
-    /// When the file cannot be read.
+    /// Fails if the file cannot be read.
     pub fn log(&self, k: u16) -> Result<String> {
         let file = self.local.node(k).log_file();
-        let bytes = fs::read(&file).with_context(|| format!("reading {}", file.display()))?;
+        let bytes =
+            fs::read(&file).with_context(|| format!("failed to read {}", file.display()))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// A metric of node `k`, summed over its labels. `None` if the node has never set it.
+    /// Returns a metric of node `k` summed over its labels, or `None` if the node has never set it.
     ///
     /// # Errors
-    /// When the node does not answer.
+    /// Fails if the node does not respond.
     pub async fn metric(&self, k: u16, name: &str) -> Result<Option<f64>> {
         let metrics = self.local.node(k).get("/metrics").await?.body;
         let samples = metrics.lines().filter_map(|line| {
@@ -261,10 +262,10 @@ impl TestCluster {
         Ok(samples.reduce(|sum, sample| sum + sample))
     }
 
-    /// An administrator's client that asks only node `k`.
+    /// Returns an admin client that queries only node `k`.
     ///
     /// # Errors
-    /// When the cluster has written no token.
+    /// Fails if the cluster has not written its admin token.
     pub fn admin_via(&self, k: u16) -> Result<Admin> {
         let url = self.local.node(k).admin_url();
         Ok(Admin::new(vec![url], &self.local.admin_token()?)?)
@@ -273,17 +274,17 @@ impl TestCluster {
     /// Sends SIGKILL to node `k`.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if the node is not running.
     pub async fn kill(&mut self, k: u16) -> Result<()> {
         self.record_fault(format!("kill -9 node {k}"));
         self.local.node_mut(k).kill().await?;
         Ok(())
     }
 
-    /// Starts node `k` again with its data and waits until it is ready.
+    /// Restarts node `k` with its existing data and waits until it is ready.
     ///
     /// # Errors
-    /// When it does not become ready.
+    /// Fails if the node does not become ready.
     pub async fn restart(&mut self, k: u16) -> Result<()> {
         let node = self.local.node_mut(k);
         node.start()?;
@@ -299,10 +300,10 @@ impl TestCluster {
         });
     }
 
-    /// Compares the history with the contract.
+    /// Checks the history against the contract.
     ///
     /// # Errors
-    /// With the number of violations and the first of them.
+    /// Fails if there are violations. The error reports their number and the first few.
     pub fn check(&self) -> Result<()> {
         let violations = checker::check(&self.history.records()?);
         if violations.is_empty() {
@@ -320,15 +321,15 @@ impl TestCluster {
         )
     }
 
-    /// Checks that no node shows a user's name, a key or the admin token in its log or metrics.
+    /// Checks that no node leaks a user name, a key or the admin token in its log or metrics.
     ///
     /// # Errors
-    /// When a node does. The error names the node, and the files are kept.
+    /// Fails if a node does. The error names the node, and the files are kept.
     async fn check_secrets(&self) -> Result<()> {
         let mut outputs = Vec::new();
         for node in self.local.nodes() {
             outputs.push(("log", node.number(), self.log(node.number())?));
-            // A node that was killed has no metrics.
+            // A killed node has no metrics.
             if let Ok(metrics) = node.get("/metrics").await {
                 outputs.push(("metrics", node.number(), metrics.body));
             }
@@ -338,26 +339,28 @@ impl TestCluster {
             let token = token.as_ref().is_some_and(|token| text.contains(token));
             ensure!(
                 !token && !self.secrets.appear_in(&text),
-                "a user's name or a secret is in the {source} of node {k}"
+                "a user name or secret leaked into the {source} of node {k}"
             );
         }
         Ok(())
     }
 
-    /// Checks the history and the nodes' logs and metrics, stops the nodes and removes all files.
+    /// Checks the history and the nodes' logs and metrics, then stops the nodes and removes all
+    /// files.
     ///
     /// # Errors
-    /// When the history violates the contract, or a node shows a secret. The files are then kept.
+    /// Fails if the history violates the contract or a node leaks a secret. The files are then
+    /// kept.
     pub async fn finish(self) -> Result<()> {
         self.check()?;
         self.check_secrets().await?;
         self.tear_down().await
     }
 
-    /// Stops the nodes and removes all files.
+    /// Stops the nodes and removes all files, without any checks.
     ///
     /// # Errors
-    /// When a process cannot be signalled.
+    /// Fails if a process cannot be signaled.
     pub async fn tear_down(mut self) -> Result<()> {
         self.local.kill_all().await?;
         drop(self.directory.take());
@@ -376,7 +379,7 @@ impl Drop for TestCluster {
     }
 }
 
-/// Waits for a lock that lasts until the file is closed.
+/// Acquires a machine-wide lock that is held until the file is closed.
 fn acquire_exclusive_lock() -> Result<File> {
     let path = env::temp_dir().join("roost-lab-turn.lock");
     let file = File::options()
@@ -384,12 +387,12 @@ fn acquire_exclusive_lock() -> Result<File> {
         .truncate(false)
         .write(true)
         .open(&path)
-        .with_context(|| format!("cannot open {}", path.display()))?;
+        .with_context(|| format!("failed to open {}", path.display()))?;
     file.lock()?;
     Ok(file)
 }
 
-/// The device that credentials are for.
+/// Returns the device that the credentials belong to.
 #[must_use]
 pub fn device(credentials: &Credentials) -> Device {
     Device {
@@ -398,10 +401,10 @@ pub fn device(credentials: &Credentials) -> Device {
     }
 }
 
-/// All files in a directory and below it. A file that is removed meanwhile may be missing.
+/// Lists all files in a directory recursively. Files removed concurrently may be omitted.
 ///
 /// # Errors
-/// When a directory cannot be read.
+/// Fails if a directory cannot be read.
 pub fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     let mut directories = vec![directory.to_owned()];
@@ -422,28 +425,29 @@ pub fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The binary under test.
+/// Returns the path of the binary under test.
 ///
 /// # Errors
-/// When `ROOST_BIN` is not set. A test never searches for a binary, because it might find an old one.
+/// Fails if `ROOST_BIN` is not set. Tests never search for a binary, because they might find a
+/// stale one.
 pub fn binary() -> Result<PathBuf> {
     let path = env::var_os(BINARY_VARIABLE).map(PathBuf::from).ok_or_else(|| {
         anyhow!(
-            "{BINARY_VARIABLE} is not set to the roost binary under test: run `cargo xtask test`, or build the binary and set it"
+            "{BINARY_VARIABLE} is not set: run `cargo xtask test`, or build the roost binary and set it to its path"
         )
     })?;
     ensure!(
         path.is_file(),
-        "{BINARY_VARIABLE} is {}, which is no file: build the binary first",
+        "{BINARY_VARIABLE} is {}, which is not a file: build the binary first",
         path.display()
     );
     Ok(path)
 }
 
-/// Calls `probe` repeatedly until it returns a value.
+/// Polls `probe` until it returns a value.
 ///
 /// # Errors
-/// When `probe` fails, or returns no value in time.
+/// Fails if `probe` fails or returns no value in time.
 pub async fn poll_until<T>(
     timeout: Duration,
     description: &str,
@@ -456,16 +460,16 @@ pub async fn poll_until<T>(
         }
         ensure!(
             Instant::now() < deadline,
-            "{description}: not within {timeout:?}"
+            "{description}: timed out after {timeout:?}"
         );
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The result of `future`, or a time-out error that says what did not happen.
+/// Awaits `future` with a timeout.
 ///
 /// # Errors
-/// When the time runs out.
+/// Fails on timeout. The error includes `description`.
 pub async fn with_timeout<T>(
     duration: Duration,
     description: &str,
@@ -473,5 +477,5 @@ pub async fn with_timeout<T>(
 ) -> Result<T> {
     timeout(duration, future)
         .await
-        .map_err(|_| anyhow!("{description}: not within {duration:?}"))
+        .map_err(|_| anyhow!("{description}: timed out after {duration:?}"))
 }

@@ -1,10 +1,10 @@
-//! Data that no log and no metric of a node may contain.
+//! Data that must never appear in a node's log or metrics.
 
 use std::sync::{Mutex, PoisonError};
 
 use roost_client::Credentials;
 
-/// Names of accounts, and keys in every format in which a program might print them.
+/// Account names, and keys in every format in which a node might print them.
 #[derive(Debug, Default)]
 pub(super) struct Secrets(Mutex<Vec<String>>);
 

@@ -1,4 +1,4 @@
-//! The addresses at which clients connect, and the certificate that they trust there.
+//! The addresses that clients connect to, and the certificate that they trust.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use roost_client::{Credentials, Options, Trust};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
-/// The nodes of a cluster, as its clients reach them.
+/// The client endpoints of a cluster's nodes.
 #[derive(Clone, Debug)]
 pub struct Servers {
     urls: Vec<String>,
@@ -15,7 +15,8 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Nodes at these addresses, in the order of their numbers. Clients are encrypted if `trust` is a certificate's file.
+    /// Creates the endpoints from addresses, ordered by node number. Clients use TLS if `trust` is
+    /// a certificate file.
     #[must_use]
     pub fn new(addresses: impl IntoIterator<Item = SocketAddr>, trust: Trust) -> Self {
         let scheme = match trust {
@@ -30,10 +31,10 @@ impl Servers {
         }
     }
 
-    /// Only these nodes.
+    /// Restricts the endpoints to the given nodes.
     ///
     /// # Panics
-    /// When there is no such node.
+    /// Panics if a node does not exist.
     #[must_use]
     pub fn only(&self, nodes: &[u16]) -> Self {
         let urls = nodes.iter().map(|k| &self.urls[usize::from(k - 1)]);
@@ -43,7 +44,7 @@ impl Servers {
         }
     }
 
-    /// Options of a client that may connect to any of these nodes.
+    /// Returns options for a client that may connect to any of these nodes.
     #[must_use]
     pub fn options(&self, credentials: &Credentials) -> Options {
         Options {
@@ -52,17 +53,17 @@ impl Servers {
         }
     }
 
-    /// The nodes, for calls without the client library.
+    /// Returns raw gRPC endpoints, for calls that bypass the client library.
     ///
     /// # Errors
-    /// When the certificate's file cannot be read.
+    /// Fails if the certificate file cannot be read.
     pub fn endpoints(&self) -> Result<Vec<Endpoint>> {
         let tls = match &self.trust {
             Trust::System => None,
             Trust::File(file) => {
                 let pem = fs::read(file).with_context(|| file.display().to_string())?;
                 let config = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem));
-                // The name in the certificate, whatever the node's address is.
+                // Use the name in the certificate, regardless of the node's address.
                 Some(config.domain_name("127.0.0.1"))
             }
             Trust::Verifier(_) => bail!("a test's certificate is in a file"),

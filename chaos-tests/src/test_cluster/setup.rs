@@ -1,22 +1,22 @@
-//! Settings of a test's cluster.
+//! Test cluster settings.
 
-/// Settings of a test's cluster.
+/// Settings for a test cluster.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// Number of nodes.
     pub nodes: u16,
     /// Number of shards, a power of two.
     pub shards: u32,
-    /// TOML for every node, which overrides the defaults.
+    /// TOML that overrides the defaults on every node.
     pub toml: String,
-    /// Whether to wait until no other cluster with this setting runs on this machine.
+    /// Whether to wait until no other exclusive cluster is running on this machine.
     pub exclusive: bool,
-    /// Whether clients are encrypted.
+    /// Whether clients use TLS.
     pub tls: bool,
 }
 
 impl Setup {
-    /// `nodes` nodes, eight shards, default settings.
+    /// Creates a setup with `nodes` nodes, eight shards and default settings.
     #[must_use]
     pub fn nodes(nodes: u16) -> Self {
         Self {
@@ -28,8 +28,8 @@ impl Setup {
         }
     }
 
-    /// Runs alone among clusters with this setting: on a small machine, two loaded clusters at once distort each other's
-    /// results.
+    /// Prevents this cluster from running alongside other exclusive clusters. On a small machine,
+    /// two loaded clusters distort each other's results.
     #[must_use]
     pub fn exclusive(self) -> Self {
         Self {
@@ -38,7 +38,7 @@ impl Setup {
         }
     }
 
-    /// Encrypts clients, with a new certificate.
+    /// Enables TLS for clients, with a new certificate.
     #[must_use]
     pub fn tls(self) -> Self {
         Self { tls: true, ..self }

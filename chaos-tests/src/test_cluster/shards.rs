@@ -1,4 +1,5 @@
-//! Where the shards of a lab are: the shard of a user, its leader, and the nodes with its replicas.
+//! Shard placement in a test cluster: a user's shard, its leader, and the nodes that hold its
+//! replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,20 +10,21 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{POLL_INTERVAL, RECOVERY_TIMEOUT, TestCluster};
 
-/// The id of the shard "meta" in a status.
+/// Id of the meta shard in a status response.
 const META_SHARD: u32 = u32::MAX;
 
 impl TestCluster {
-    /// The shard of a user.
+    /// Returns the shard of a user.
     #[must_use]
     pub fn shard_of(&self, user: &str) -> u32 {
         shard_of(user, self.shards)
     }
 
-    /// The number of the node that leads a shard, as seen by node `k`. `None` if node `k` knows no leader.
+    /// Returns the number of the node that leads a shard as seen by node `k`, or `None` if it knows
+    /// of no leader.
     ///
     /// # Errors
-    /// When node `k` does not answer.
+    /// Fails if node `k` does not respond.
     pub async fn leader_seen_by(&self, k: u16, shard: u32) -> Result<Option<u16>> {
         let status = self.admin_via(k)?.status().await?;
         Ok(self.leader_in(&status, shard))
@@ -35,15 +37,16 @@ impl TestCluster {
         self.node_number(&node.name)
     }
 
-    /// The number of the node that leads a user's shard. Waits until there is a leader.
+    /// Waits until a user's shard has a leader and returns that node's number.
     ///
     /// # Errors
-    /// When there is none in time.
+    /// Fails if there is no leader in time.
     pub async fn leader_of(&self, user: &str) -> Result<u16> {
         let shard = self.shard_of(user);
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while Instant::now() < deadline {
-            // Each attempt asks a random node: an isolated node answers, but knows no leaders.
+            // Each attempt queries a random node, because an isolated node responds but knows of no
+            // leaders.
             if let Ok(status) = self.admin()?.status().await
                 && let Some(k) = self.leader_in(&status, shard)
             {
@@ -54,10 +57,10 @@ impl TestCluster {
         bail!("shard {shard} has no leader after {RECOVERY_TIMEOUT:?}")
     }
 
-    /// The nodes that hold a replica of the shard "meta", its leader first.
+    /// Returns the nodes that hold a replica of the meta shard, leader first.
     ///
     /// # Errors
-    /// When the cluster does not answer, or the shard has no leader.
+    /// Fails if the cluster does not respond or the shard has no leader.
     pub async fn meta_replica_nodes(&self) -> Result<Vec<u16>> {
         let status = self.admin()?.status().await?;
         let leader = self.leader_in(&status, META_SHARD).context("no leader")?;
@@ -71,10 +74,10 @@ impl TestCluster {
         Ok(nodes)
     }
 
-    /// The nodes that hold a replica of each user shard.
+    /// Returns the nodes that hold a replica of each user shard.
     ///
     /// # Errors
-    /// When the cluster does not answer.
+    /// Fails if the cluster does not respond.
     pub async fn replica_nodes(&self) -> Result<BTreeMap<u32, BTreeSet<u16>>> {
         let status = self.admin()?.status().await?;
         let number = |id: &str| {
@@ -90,12 +93,12 @@ impl TestCluster {
         placement.collect()
     }
 
-    /// Whether every shard has this number of replicas, each with a vote.
+    /// Whether every shard has exactly this many replicas, all of them voters.
     ///
     /// # Errors
-    /// When the cluster has written no token.
+    /// Fails if the cluster has not written its admin token.
     pub async fn has_replicas(&self, replicas: usize) -> Result<bool> {
-        // A node that has just become ready may not answer yet.
+        // A node that has just become ready may not respond yet.
         let Ok(status) = self.admin()?.status().await else {
             return Ok(false);
         };
@@ -109,7 +112,7 @@ impl TestCluster {
         }))
     }
 
-    /// The number of user shards.
+    /// Returns the number of user shards.
     #[must_use]
     pub fn shards(&self) -> u32 {
         self.shards
@@ -124,8 +127,8 @@ impl TestCluster {
     }
 }
 
-/// The shard of a user, by the documented hash: the top bits of XXH3-64 over the id's UTF-8 bytes. `shards` is a power of
-/// two.
+/// Returns the shard of a user by the documented hash: the top bits of XXH3-64 over the id's UTF-8
+/// bytes. `shards` must be a power of two.
 #[must_use]
 pub fn shard_of(user: &str, shards: u32) -> u32 {
     match shards.trailing_zeros() {

@@ -1,5 +1,6 @@
-//! A group in which three people write, and a fourth one comes and goes. Whoever is a member when a message is accepted must get it
-//! once, and all must get the messages in the same order.
+//! A group in which three users send messages while a fourth repeatedly joins and leaves. Every
+//! user who is a member when a message is accepted must receive it exactly once, and all must
+//! receive messages in the same order.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,39 +19,41 @@ use super::DELIVERY_TIMEOUT;
 use crate::checker::group::{Group, Log};
 use crate::test_cluster::Servers;
 
-/// Pause of a writer between two messages.
+/// Delay between a writer's messages.
 const SEND_INTERVAL: Duration = Duration::from_millis(50);
-/// Pause between two changes of the group, in milliseconds.
+/// Delay between membership changes, in milliseconds.
 const CHANGE_INTERVAL_MS: std::ops::Range<u64> = 200..3_000;
-/// Pause before a call is repeated that has failed.
+/// Delay before retrying a failed call.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// A run with less proves nothing.
+/// Minimum activity for a run to be meaningful.
 const MESSAGES_MIN: usize = 20;
 const CHANGES_MIN: usize = 2;
-/// The body of the last messages.
+/// Body of the final messages.
 const END_MARKER: &[u8] = b"end";
 
-/// The people and their group.
+/// The group and its users.
 pub struct GroupWorkload<'a> {
     /// The nodes.
     pub servers: &'a Servers,
-    /// The account of the group's owner, the first writer.
+    /// Account of the group's owner, who is the first writer.
     pub owner: &'a AccountClient,
     /// The group's address.
     pub group: &'a str,
-    /// Who writes, and is always a member.
+    /// The permanent members, who send the messages.
     pub writers: &'a [Credentials],
-    /// Who comes and goes.
+    /// The user who joins and leaves.
     pub guest: &'a Credentials,
-    /// Seed of all random choices.
+    /// Seed for all random choices.
     pub seed: u64,
 }
 
 impl GroupWorkload<'_> {
-    /// Writes until `stop` is set, and then compares what everybody has heard. Returns the number of messages.
+    /// Sends until `stop` is set, then compares what each member received. Returns the number of
+    /// messages.
     ///
     /// # Errors
-    /// When a member lacks a message, gets one twice, in another order or without being a member, or not in time.
+    /// Fails if a member misses a message or receives one twice, out of order or too late, or if a
+    /// non-member receives one.
     pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<usize> {
         let attach = |device| {
             self.servers
@@ -74,7 +77,7 @@ impl GroupWorkload<'_> {
                 .iter()
                 .map(|client| self.send_until_stopped(client, &stop));
             let (sent, ()) = try_join(try_join_all(writing), self.toggle_guest(&stop)).await?;
-            // A sender does not get its own message, so that two members must send one.
+            // A sender does not receive its own message, so two members must send the marker.
             for client in &clients[..2] {
                 self.send_one(client, END_MARKER).await?;
             }
@@ -93,12 +96,19 @@ impl GroupWorkload<'_> {
             client.close().await;
         }
         let changes = group.check(&sent, &logs, &guest_log)?;
-        ensure!(sent.len() >= MESSAGES_MIN, "only {} messages", sent.len());
-        ensure!(changes >= CHANGES_MIN, "only {changes} changes");
+        ensure!(
+            sent.len() >= MESSAGES_MIN,
+            "only {} messages were sent",
+            sent.len()
+        );
+        ensure!(
+            changes >= CHANGES_MIN,
+            "only {changes} membership changes were made"
+        );
         Ok(sent.len())
     }
 
-    /// Sends messages one after the other. Returns their ids by their places.
+    /// Sends messages one at a time. Returns their ids by seq.
     async fn send_until_stopped(
         &self,
         client: &Client,
@@ -116,14 +126,14 @@ impl GroupWorkload<'_> {
     async fn send_one(&self, client: &Client, body: &'static [u8]) -> Result<(u64, String)> {
         let sending = client.send(self.group, body, SendOptions::default());
         let response = timeout(DELIVERY_TIMEOUT, async { sending.await?.await }).await;
-        let response = response.context("a group has not accepted a message in time")??;
+        let response = response.context("the group did not accept a message in time")??;
         let message_ref = response.message_ref;
-        let message_ref =
-            message_ref.with_context(|| format!("the group rejects: {:?}", response.error))?;
+        let message_ref = message_ref
+            .with_context(|| format!("the group rejected a message: {:?}", response.error))?;
         Ok((message_ref.seq, response.id))
     }
 
-    /// Lets the guest come and go. At the end he is a member.
+    /// Repeatedly adds and removes the guest, who ends up as a member.
     async fn toggle_guest(&self, stop: &watch::Receiver<bool>) -> Result<()> {
         let mut rng = StdRng::seed_from_u64(self.seed);
         let mut is_member = false;
@@ -145,7 +155,7 @@ impl GroupWorkload<'_> {
             while let Err(error) = self.owner.change_group(change.clone()).await {
                 ensure!(
                     start.elapsed() < DELIVERY_TIMEOUT,
-                    "cannot change the group: {error}"
+                    "failed to change the group: {error}"
                 );
                 sleep(RETRY_DELAY).await;
             }
@@ -155,13 +165,13 @@ impl GroupWorkload<'_> {
     }
 }
 
-/// Receives until so many messages have said that it is the end.
+/// Receives until `end_markers` end markers have arrived.
 async fn listen(group: &Group, client: &Client, mut end_markers: usize) -> Result<Log> {
     let (mut entries, mut log) = (client.entries(), Log::default());
     while end_markers > 0 {
         let incoming = timeout(DELIVERY_TIMEOUT * 2, entries.next()).await;
         let incoming = incoming.context("a message of a group did not arrive")?;
-        let incoming = incoming.context("a client has ended")?;
+        let incoming = incoming.context("a client has stopped")?;
         client.ack(incoming.cursor());
         if let Incoming::Delivery(entry) | Incoming::Notice(entry) = incoming {
             end_markers -= usize::from(entry.envelope.body == END_MARKER);

@@ -1,4 +1,5 @@
-//! One user sends files, and another saves them. Each accepted message must lead to the whole file, whatever fails meanwhile.
+//! One user sends files and another downloads them. Every accepted message must resolve to the
+//! complete file, regardless of faults.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,38 +19,38 @@ use tokio::time::{Instant, sleep, timeout};
 use super::DELIVERY_TIMEOUT;
 use crate::test_cluster::Servers;
 
-/// Size of the largest file: several blocks, and several requests.
+/// Maximum file size, large enough to span several blocks and several requests.
 const BYTES_MAX: usize = 2 << 20;
-/// Pause between two files.
+/// Delay between files.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
-/// A run with fewer files proves nothing.
+/// Minimum number of files for a run to be meaningful.
 const FILES_MIN: u64 = 3;
-/// What the last message says.
+/// Caption of the last message.
 const END_MARKER: &str = "end";
 
-/// Somebody who sends or saves files.
+/// A user who sends or downloads files.
 pub struct MediaUser {
     /// The device.
     pub device: Credentials,
-    /// Its account.
+    /// The device's account.
     pub account: AccountClient,
 }
 
-/// The two people.
+/// The two users of the media workload.
 pub struct MediaWorkload {
     /// The user who sends files.
     pub sender: MediaUser,
-    /// The user who saves them.
+    /// The user who downloads them.
     pub receiver: MediaUser,
-    /// Seed of all random choices.
+    /// Seed for all random choices.
     pub seed: u64,
 }
 
 impl MediaWorkload {
-    /// Sends until `stop` is set, and returns the number of files when all are saved.
+    /// Sends until `stop` is set and waits for all downloads. Returns the number of files.
     ///
     /// # Errors
-    /// When a file is lost or differs, or does not arrive in time.
+    /// Fails if a file is lost, differs, or does not arrive in time.
     pub async fn run(&self, servers: &Servers, stop: watch::Receiver<bool>) -> Result<u64> {
         let directory = tempfile::tempdir()?;
         let (sending, saving) = (
@@ -57,8 +58,8 @@ impl MediaWorkload {
             self.save(servers, directory.path()),
         );
         let (sent, saved) = futures::try_join!(sending, saving)?;
-        ensure!(sent == saved, "{saved} of {sent} files came");
-        ensure!(sent >= FILES_MIN, "only {sent} files");
+        ensure!(sent == saved, "only {saved} of {sent} files arrived");
+        ensure!(sent >= FILES_MIN, "only {sent} files were sent");
         Ok(sent)
     }
 
@@ -78,7 +79,7 @@ impl MediaWorkload {
             std::fs::write(&path, content)?;
             let uploaded =
                 retry_transfer(async || self.sender.account.upload(&path, to, |_, _| ()).await);
-            let mut file = uploaded.await.context("an upload")?;
+            let mut file = uploaded.await.context("an upload failed")?;
             if is_last {
                 file.caption = END_MARKER.to_owned();
             }
@@ -91,7 +92,7 @@ impl MediaWorkload {
                 client.close().await;
                 return Ok(sent);
             }
-            // A short run has little time for its first files.
+            // Send the first files without delay, because a short run has little time for them.
             if sent >= FILES_MIN {
                 sleep(SEND_INTERVAL).await;
             }
@@ -106,17 +107,20 @@ impl MediaWorkload {
         loop {
             let incoming = timeout(DELIVERY_TIMEOUT * 2, entries.next()).await;
             let incoming = incoming.context("a message with a file did not arrive")?;
-            let incoming = incoming.context("a client has ended")?;
+            let incoming = incoming.context("a client has stopped")?;
             let mut is_last = false;
             if let Incoming::Delivery(delivery) = &incoming {
-                let file = message_file(&delivery.envelope).context("a message without a file")?;
+                let file =
+                    message_file(&delivery.envelope).context("the message contains no file")?;
                 let from = &delivery.envelope.from;
                 let download = async || {
                     let account = &self.receiver.account;
                     account.download(from, &file, directory, |_, _| ()).await
                 };
                 let path = retry_transfer(download).await;
-                std::fs::remove_file(path.context("an accepted message leads to no file")?)?;
+                std::fs::remove_file(
+                    path.context("failed to download the file of an accepted message")?,
+                )?;
                 saved += 1;
                 is_last = file.caption == END_MARKER;
             }
@@ -130,7 +134,7 @@ impl MediaWorkload {
     }
 }
 
-/// Repeats a transfer that finds no server, or is rejected for the moment.
+/// Retries a transfer while no server is reachable or the rejection is retryable.
 async fn retry_transfer<T>(mut transfer: impl AsyncFnMut() -> Result<T, Error>) -> Result<T> {
     let start = Instant::now();
     loop {

@@ -1,13 +1,17 @@
-//! Clients that act as ordinary users, driven by a seed. Every device sends to all other users in pipelines, over several
-//! clients in turn. It receives while it is online, then goes offline, with or without the cursor that it kept.
+//! Seeded clients that behave like ordinary users. Every device sends pipelined messages to all
+//! other users through a series of clients. It receives while online, then goes offline, with or
+//! without retaining its cursor.
 //!
-//! The seed fixes what each device does, but not how the devices interleave. [`run`] ends when every device has received
-//! everything that was accepted for its user, when a client fails, or at the deadline. In the last case it records the
-//! devices as drained, so that the checker names the missing messages. [`Load`] runs until it is stopped, and some of its
-//! devices behave unusually: they send messages again, read slowly, or die before they acknowledge. [`Absent`] and
-//! [`Reader`] add users whose messages expire or fill their queue, and a user who marks messages as read. [`Newcomers`] sign up
-//! and lose devices. [`Talkers`] have only XMPP. [`Circle`] is a group. [`Pictures`] are files. [`Sdk`] is the client
-//! library in TypeScript.
+//! The seed determines what each device does, but not how the devices interleave. [`run`] returns
+//! when every device has received everything accepted for its user, when a client fails, or at the
+//! deadline. At the deadline it records the devices as drained, so that the checker reports the
+//! missing messages.
+//!
+//! [`Workload`] runs until it is stopped, and some of its devices misbehave: they resend messages,
+//! read slowly, or crash before acking. Further workloads cover expiry and full queues
+//! ([`OfflineUsers`]), read marks ([`Reader`]), sign-up and lost devices ([`SignUpWorkload`]), XMPP
+//! ([`XmppPair`]), groups ([`GroupWorkload`]), files ([`MediaWorkload`]) and the TypeScript SDK
+//! ([`SdkWorkload`]).
 
 mod group;
 mod media;
@@ -42,34 +46,35 @@ pub use xmpp_pair::XmppPair;
 use crate::history::History;
 use crate::test_cluster::Servers;
 
-/// Longer than any fault and the recovery from it. A message that has not arrived after this time is lost.
+/// Longer than any fault plus its recovery. A message that has not arrived by then is considered
+/// lost.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// What the devices do.
+/// Configuration of a workload.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkloadConfig {
-    /// Seed of all random choices.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// Messages that each device sends.
+    /// Number of messages that each device sends.
     pub messages: usize,
     /// Maximum number of messages in flight per device.
     pub pipeline: usize,
-    /// Number of clients that each device sends with, one after the other.
+    /// Number of successive clients that each device sends through.
     pub clients: usize,
-    /// Time limit of the whole run.
+    /// Timeout for the whole run.
     pub timeout: Duration,
 }
 
-/// Totals of a run.
+/// Totals for a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Totals {
     /// Messages accepted.
     pub accepted: u64,
-    /// Entries received, counted once for each device.
+    /// Entries received, counted once per device.
     pub received: u64,
 }
 
-/// Progress of a load.
+/// Progress counters of a workload.
 #[derive(Debug, Default)]
 pub struct Progress {
     accepted: AtomicU64,
@@ -77,39 +82,40 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Messages accepted so far.
+    /// Returns the number of messages accepted so far.
     pub fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::SeqCst)
     }
 
-    /// Entries received so far, including repetitions after a crash.
+    /// Returns the number of entries received so far, including redeliveries after a crash.
     pub fn delivered(&self) -> u64 {
         self.delivered.load(Ordering::SeqCst)
     }
 }
 
-/// State that all devices of a workload share.
+/// State shared by all devices of a workload.
 struct SharedState {
     history: History,
     servers: Servers,
     /// Number of messages accepted for each user.
     accepted_by_user: BTreeMap<String, AtomicU64>,
     senders_left: watch::Sender<usize>,
-    /// Set when the senders must stop: the deadline for every device to have every message.
+    /// Set when the senders must stop. Holds the deadline for every device to receive every
+    /// message.
     stop: watch::Receiver<Option<Instant>>,
     progress: Arc<Progress>,
     deadline: Instant,
     config: WorkloadConfig,
-    /// Messages per second of one device. `None`: as fast as answers arrive.
+    /// Messages per second for each device, or `None` to send as fast as responses arrive.
     rate: Option<f64>,
-    /// Whether some devices behave unusually.
+    /// Whether some devices misbehave.
     misbehave: bool,
 }
 
-/// Lets every device of `cast` send and receive.
+/// Runs a sender and a receiver for each of `devices`.
 ///
 /// # Errors
-/// When a client has ended, or an accepted message has not arrived by the deadline.
+/// Fails if a client stops, or an accepted message has not arrived by the deadline.
 pub async fn run(
     history: &History,
     servers: &Servers,
@@ -121,7 +127,7 @@ pub async fn run(
     run_devices(Arc::new(shared), devices.to_vec()).await
 }
 
-/// A load that runs until it is stopped.
+/// A workload that runs until it is stopped.
 #[derive(Debug)]
 pub struct Workload {
     stop: watch::Sender<Option<Instant>>,
@@ -130,7 +136,8 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Starts the load with `rate` messages per second of all devices together. `None`: as many as the cluster accepts.
+    /// Starts the workload at `rate` messages per second across all devices or, if `None`, as many
+    /// as the cluster accepts.
     #[must_use]
     pub fn start(
         history: &History,
@@ -152,22 +159,22 @@ impl Workload {
         }
     }
 
-    /// The progress so far.
+    /// Returns the progress so far.
     #[must_use]
     pub fn progress(&self) -> &Progress {
         &self.progress
     }
 
-    /// Whether the load has ended by itself, which happens only after a failure.
+    /// Whether the workload has stopped on its own, which happens only after a failure.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.task.is_finished()
     }
 
-    /// Stops the senders and waits until every device has every message, at most for `limit`.
+    /// Stops the senders and waits up to `timeout` for every device to receive every message.
     ///
     /// # Errors
-    /// As [`run`].
+    /// Same as [`run`].
     pub async fn finish(self, timeout: Duration) -> Result<Totals> {
         self.stop.send_replace(Some(Instant::now() + timeout));
         self.task.await?
@@ -184,12 +191,13 @@ async fn run_devices(shared: Arc<SharedState>, devices: Vec<Credentials>) -> Res
     }
     let (mut received, mut deadline_error) = (0, None);
     while let Some(result) = tasks.join_next().await {
-        let result = result.map_err(|error| anyhow!("a client's task died: {error}"))?;
+        let result = result.map_err(|error| anyhow!("a client task panicked: {error}"))?;
         match result.with_context(|| format!("seed {}", shared.config.seed)) {
             Ok(count) => received += count,
             // The other devices must still record what they have not received.
             Err(error) if shared.time_left().is_zero() => drop(deadline_error.get_or_insert(error)),
-            // The first failure ends the run, because the messages of that client would never be complete.
+            // The first failure aborts the run, because that client's messages would never be
+            // complete.
             Err(error) => return Err(error),
         }
     }

@@ -1,4 +1,5 @@
-//! Users who stay offline until their messages have expired, or until one sender has filled its share of their queue.
+//! Users who stay offline until their messages expire, or until one sender has filled its share of
+//! their queue.
 
 use std::time::Duration;
 
@@ -13,24 +14,25 @@ use crate::history::History;
 use crate::recording_client::{RecordingClient, record_drained};
 use crate::test_cluster::Servers;
 
-/// Number of expiring messages, and their time to live.
+/// Number of expiring messages, and their TTL.
 const EXPIRING_MESSAGES: usize = 20;
 const EXPIRING_TTL: Duration = Duration::from_secs(2);
-/// Messages beyond a sender's share of a queue. The share is between a half and five eighths of the queue.
+/// Number of messages sent beyond a sender's share, which is between one half and five eighths of
+/// the queue.
 const EXCESS_MESSAGES: usize = 50;
-/// Pause before a queue is filled again.
+/// Delay before a queue is refilled.
 const REFILL_DELAY: Duration = Duration::from_secs(60);
-/// Number of entries between two acknowledgements.
+/// Number of entries between acks.
 const ACK_INTERVAL_ENTRIES: usize = 100;
 /// Maximum number of messages in flight.
 const PIPELINE: usize = 500;
-/// After a silence of this length, no more entries are expected.
+/// Idle time after which no more entries are expected.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Two offline users, and a sender who writes to them.
+/// Two offline users and a sender who writes to them.
 #[derive(Debug)]
 pub struct OfflineUsers<'a> {
-    /// The history of the clients.
+    /// The history that the clients record to.
     pub history: &'a History,
     /// The nodes.
     pub servers: &'a Servers,
@@ -38,20 +40,21 @@ pub struct OfflineUsers<'a> {
     pub writer: &'a Credentials,
     /// The user whose messages expire.
     pub expiring_user: &'a Credentials,
-    /// The user whose queue one sender fills as far as allowed.
+    /// The user whose queue the sender fills up to its share.
     pub full_queue_user: &'a Credentials,
-    /// Bound of a queue, in entries.
+    /// Queue limit, in entries.
     pub entries_max: usize,
-    /// Limit for each wait.
+    /// Timeout for each wait.
     pub timeout: Duration,
 }
 
 impl OfflineUsers<'_> {
-    /// Repeats until `stop` is set: fills the sender's share of one queue, and lets messages in the other queue expire until
-    /// the sender is told. At the end both users come online and receive the rest.
+    /// Until `stop` is set, repeatedly fills the sender's share of one queue, and lets messages in
+    /// the other expire until the sender is notified. Finally, both users come online and receive
+    /// what is left.
     ///
     /// # Errors
-    /// When an answer is wrong, or does not arrive in time.
+    /// Fails if a response is wrong or does not arrive in time.
     pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<()> {
         futures::try_join!(
             async {
@@ -76,7 +79,7 @@ impl OfflineUsers<'_> {
             writer.close().await;
             self.drain(self.full_queue_user, accepted).await?;
             round += 1;
-            // The sender of `stop` lives longer than this wait.
+            // The sender of `stop` outlives this wait.
             let _ = timeout(REFILL_DELAY, stop.wait_for(|stop| *stop)).await;
         }
         Ok(())
@@ -121,7 +124,7 @@ impl OfflineUsers<'_> {
         let share = self.entries_max / 2..self.entries_max * 5 / 8;
         ensure!(
             share.contains(&accepted) && accepted + rejected.count() == responses.len(),
-            "a queue with a bound of {} entries accepted {accepted} of {} messages from one sender",
+            "a queue limited to {} entries accepted {accepted} of {} messages from one sender",
             self.entries_max,
             responses.len()
         );
@@ -152,12 +155,13 @@ impl OfflineUsers<'_> {
         Ok(())
     }
 
-    /// Receives and acknowledges everything in the queue.
+    /// Receives and acks everything in the queue.
     async fn drain(&self, device: &Credentials, expected: usize) -> Result<()> {
         let listener = RecordingClient::listen(self.history, self.servers.options(device), None)?;
         let (mut received, mut last) = (0, None::<Cursor>);
         loop {
-            // An expired range is reported in any number of pieces, so only a silence shows that it is complete.
+            // An expired range may be reported in any number of pieces, so only an idle period
+            // shows that it is complete.
             let max_wait = if received < expected {
                 DELIVERY_TIMEOUT
             } else {

@@ -12,13 +12,13 @@ use crate::history::History;
 use crate::recording_client::{RecordingClient, record_drained};
 use crate::test_cluster::Servers;
 
-/// Pause between two messages.
+/// Delay between messages.
 const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One message after the other. Each is read before the next is sent.
+/// Sends one message at a time. Each is read before the next is sent.
 #[derive(Debug)]
 pub struct Reader<'a> {
-    /// The history of the clients.
+    /// The history that the clients record to.
     pub history: &'a History,
     /// The nodes.
     pub servers: &'a Servers,
@@ -26,7 +26,7 @@ pub struct Reader<'a> {
     pub writer: &'a Credentials,
     /// The user who reads.
     pub reader: &'a Credentials,
-    /// Limit for each step.
+    /// Timeout for each step.
     pub timeout: Duration,
 }
 
@@ -40,7 +40,7 @@ impl Reader<'_> {
     /// Repeats until `stop` is set.
     ///
     /// # Errors
-    /// When a message does not arrive, or the sender is not told in time that it was read.
+    /// Fails if a message does not arrive, or the sender does not get the read receipt in time.
     pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<()> {
         let writer =
             RecordingClient::connect(self.history, self.servers.options(self.writer).watch())?;

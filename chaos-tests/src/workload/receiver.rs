@@ -1,5 +1,6 @@
-//! A device that receives, goes offline and comes back, with or without the cursor that it kept. In a [`Load`](super::Load)
-//! it sometimes reads slowly, or dies between receiving and acknowledging.
+//! A device that receives, goes offline and reconnects, with or without its saved cursor. In a
+//! [`Workload`](super::Workload), it sometimes reads slowly or crashes between receiving and
+//! acking.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -16,28 +17,29 @@ use crate::recording_client::{RecordingClient, record_drained};
 
 /// Maximum number of entries that a device receives before it goes offline.
 const SESSION_ENTRIES_MAX: usize = 100;
-/// The same in a load.
+/// The same limit in a continuous workload.
 const CONTINUOUS_SESSION_ENTRIES_MAX: usize = 1_000;
-/// A device goes offline after a silence of this length.
+/// Idle time after which a device goes offline.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Limit for the first entry, which may take several round trips of up to 400 ms on bad links.
+/// Timeout for the first entry, which may take several round trips of up to 400 ms on degraded
+/// links.
 const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Window of a slow reader, in entries, and its pause after each entry.
+/// A slow reader's window in entries, and its delay after each entry.
 const SLOW_WINDOW: u32 = 8;
 const SLOW_DELAY: Duration = Duration::from_millis(4);
-/// Entries that a slow reader receives in one turn.
+/// Number of entries that a slow reader receives per session.
 const SLOW_ENTRIES: usize = 50;
 
-/// What a device keeps while it is offline.
+/// State that a device retains while offline.
 #[derive(Default)]
 struct DeviceState {
     cursor: Option<Cursor>,
     seen: BTreeSet<Cursor>,
-    /// The last cursor whose acknowledgement was committed.
+    /// The last cursor whose ack was committed.
     acked: Option<Cursor>,
 }
 
-/// Receives until everything has arrived and is acknowledged. Returns the number of entries.
+/// Receives until everything has arrived and is acked. Returns the number of entries.
 pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) -> Result<u64> {
     let mut rng = shared.rng(2, index);
     let mut state = DeviceState::default();
@@ -48,8 +50,8 @@ pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) 
             break;
         }
     }
-    // After a failure the device has not received everything that could arrive. At the deadline the history must show what
-    // is missing.
+    // After a failure, the device is not drained. At the deadline, however, the history must show
+    // what is missing.
     if result.is_ok() || shared.time_left().is_zero() {
         record_drained(&shared.history, device);
     }
@@ -70,7 +72,8 @@ fn is_complete(shared: &SharedState, device: &Credentials, state: &DeviceState) 
         && state.seen.len() as u64 >= shared.accepted_for(&device.user)
 }
 
-/// Online for some entries, then offline. May leave entries unacknowledged, but only if new ones arrived.
+/// Goes online for some entries, then offline. May leave entries unacked, but only if new ones
+/// arrived.
 async fn run_session(
     shared: &SharedState,
     rng: &mut StdRng,
@@ -97,7 +100,7 @@ async fn run_session(
     };
     let client = RecordingClient::attach(&shared.history, shared.servers.options(device), attach)?;
     let before = state.seen.len();
-    // The server rejects an acknowledgement beyond what it has delivered in this session.
+    // The server rejects an ack beyond what it has delivered in this session.
     let mut last_delivered = cursor;
     let mut max_wait = FIRST_ENTRY_TIMEOUT;
     for _ in 0..quota {
@@ -116,14 +119,14 @@ async fn run_session(
         if is_slow {
             sleep(SLOW_DELAY).await;
         }
-        // A slow reader must acknowledge often, because its window is small. Others must do so now and then.
+        // A slow reader must ack often because its window is small. Others must ack occasionally.
         if is_slow || rng.random_bool(0.1) {
             client.ack_no_wait(cursor);
         }
     }
     let has_new = state.seen.len() > before;
     if shared.misbehave && has_new && rng.random_bool(0.2) {
-        // The client dies: its outstanding acknowledgements are lost.
+        // Simulate a crash, which loses the outstanding acks.
         drop(client);
         return Ok(());
     }
@@ -136,8 +139,8 @@ async fn run_session(
     Ok(())
 }
 
-/// The next item. `None` if none arrives within `patience`, or if nothing is missing after `handed`, the last entry of this
-/// session.
+/// Returns the next item, or `None` if none arrives within `max_wait` or nothing is missing after
+/// `last_delivered`, the last entry of this session.
 async fn next_incoming(
     shared: &SharedState,
     client: &RecordingClient,
@@ -148,7 +151,7 @@ async fn next_incoming(
 ) -> Option<Incoming> {
     let mut senders_left = shared.senders_left.subscribe();
     let finished = async {
-        // The sender of the watch lives as long as the stage.
+        // The watch's sender lives as long as the shared state.
         let _ = senders_left.wait_for(|left| *left == 0).await;
         if !is_complete(shared, device, state) || last_delivered < state.cursor {
             std::future::pending::<()>().await;

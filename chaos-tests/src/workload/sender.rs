@@ -1,6 +1,8 @@
-//! A device that sends over several clients, one after the other, to users whose conversation has room in the pipeline.
+//! A device that sends through a series of clients, to users whose conversation has spare pipeline
+//! capacity.
 //!
-//! Each conversation has its own share of the pipeline, so that a silent shard does not delay messages to other shards.
+//! Each conversation has its own share of the pipeline, so an unresponsive shard does not delay
+//! messages to other shards.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -18,16 +20,17 @@ use tokio::time::{Instant, sleep_until};
 use super::SharedState;
 use crate::recording_client::RecordingClient;
 
-/// Maximum length of a body, in bytes.
+/// Maximum body size, in bytes.
 const BODY_BYTES_MAX: usize = 200;
-/// Maximum number of recipients of one device in a load.
+/// Maximum number of recipients per device in a continuous workload.
 const RECIPIENTS_MAX: usize = 4;
-/// Maximum number of messages of one client in a load, before the next client replaces it.
+/// Maximum number of messages per client in a continuous workload, before the next client replaces
+/// it.
 const CLIENT_MESSAGES_MAX: usize = 1_500;
-/// Share of the messages in a load that are sent again after they were accepted.
+/// Fraction of messages in a continuous workload that are resent after being accepted.
 const RESEND_PROBABILITY: f64 = 0.01;
 
-/// Sends all messages. Returns 0, the number of received entries.
+/// Sends all messages. Returns the number of entries received, which is always 0.
 pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) -> Result<u64> {
     let result = send_all(shared, index, device).await;
     shared.senders_left.send_modify(|remaining| *remaining -= 1);
@@ -76,7 +79,8 @@ async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Res
             recording_client.close().await;
             anyhow::Ok(())
         };
-        // In a load the next client does not wait for the ticks of this client, which may need a shard that is down.
+        // In a continuous workload, the next client does not wait for this client's receipts, which
+        // may depend on a shard that is down.
         settling.push(shutdown);
         if !shared.misbehave {
             settling.next().await.transpose()?;
@@ -88,8 +92,8 @@ async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Res
     Ok(())
 }
 
-/// The recipients of a device: in a load its neighbours in the list of users, so that conversations go both ways; otherwise
-/// all.
+/// Returns a device's recipients. In a continuous workload, these are its neighbors in the user
+/// list, so that conversations go both ways; otherwise, all other users.
 fn choose_recipients(shared: &SharedState, device: &Credentials) -> Vec<String> {
     let mut others: Vec<String> = shared.accepted_by_user.keys().cloned().collect();
     let own_index = others.iter().position(|user| *user == device.user);
@@ -105,7 +109,7 @@ fn choose_recipients(shared: &SharedState, device: &Credentials) -> Vec<String> 
     others
 }
 
-/// Sends `count` messages to random recipients, and returns the answers to the accepted ones.
+/// Sends `count` messages to random recipients and returns the responses to the accepted ones.
 async fn send_pipelined(
     shared: &SharedState,
     recording_client: &RecordingClient,
@@ -152,7 +156,7 @@ async fn send_pipelined(
     Ok(responses)
 }
 
-/// When to send the next message. Messages that were delayed are not made up for.
+/// Returns the time for the next send. Does not burst to catch up after a delay.
 fn next_send_time(shared: &SharedState, at: Instant) -> Instant {
     let now = Instant::now();
     match shared.rate {
@@ -180,7 +184,7 @@ async fn send(
             .await?;
         ensure!(
             repeated.message_ref == response.message_ref,
-            "{id} was sent again and got the place {:?} instead of {:?}",
+            "{id} was resent and got message ref {:?}, expected {:?}",
             repeated.message_ref,
             response.message_ref
         );

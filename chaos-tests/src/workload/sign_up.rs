@@ -1,4 +1,5 @@
-//! People who sign up, guess PINs, link devices and lose them. What must hold is checked with the answers that they get.
+//! Users who sign up, guess PINs, link devices and lose them. The invariants are checked against
+//! the responses that they get.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -13,40 +14,41 @@ use crate::accounts::{Accounts, PinRequest};
 use crate::sms_inbox::SmsInbox;
 use crate::test_cluster::{Servers, poll_until, with_timeout};
 
-/// How many wrong PINs one request for a PIN accepts.
+/// Maximum number of wrong PINs per PIN request.
 const PIN_ATTEMPTS_MAX: usize = 5;
-/// How many text messages one phone number gets in 24 hours.
+/// Maximum number of SMS messages per phone number in 24 hours.
 const DAILY_SMS_MAX: usize = 10;
 
-/// Limit for each wait, including the recovery from a fault.
+/// Timeout for each wait, including recovery from a fault.
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
-/// Pause between two rounds of the same people.
+/// Delay between rounds.
 const ROUND_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of rounds.
 const ROUNDS_MAX: usize = 200;
-/// Number of accounts that are created at the same time.
+/// Number of accounts created concurrently.
 const OWNERS: usize = 4;
 
-/// A run with fewer accounts, wrong PINs, linked devices, or rejected requests for PINs proves nothing.
+/// Minimum numbers of accounts, wrong PINs, linked devices and rejected PIN requests for a run to
+/// be meaningful.
 const ACCOUNTS_MIN: usize = 10;
 const WRONG_PINS_MIN: usize = 2 * PIN_ATTEMPTS_MAX;
 const LINKED_MIN: usize = 5;
 const REJECTED_MIN: usize = 2;
 
-/// People without an account.
+/// Users who do not have an account yet.
 #[derive(Debug)]
 pub struct SignUpWorkload<'a> {
-    /// Their phones.
+    /// The inbox for their SMS messages.
     pub sms_inbox: &'a SmsInbox,
     /// The nodes, for sessions.
     pub servers: &'a Servers,
-    /// One caller in each of more than `TEXTS_MAX` networks.
+    /// One client per network, in more than `DAILY_SMS_MAX` networks.
     pub clients: Vec<Accounts>,
-    /// Phone numbers used so far.
+    /// Number of phone numbers used so far.
     pub next_number: AtomicU32,
 }
 
-/// An account at the end of a round: it has one device.
+/// An account at the end of a round, with exactly one device.
 #[derive(Debug)]
 struct Account {
     device: Credentials,
@@ -55,10 +57,10 @@ struct Account {
 }
 
 impl SignUpWorkload<'_> {
-    /// Repeats until `stop` is set, at most [`ROUNDS_MAX`] times. Then checks every account once more.
+    /// Repeats until `stop` is set, at most [`ROUNDS_MAX`] times, then rechecks every account.
     ///
     /// # Errors
-    /// When an answer is wrong or does not arrive in time, or too few people had success.
+    /// Fails if a response is wrong or does not arrive in time, or if too few users succeeded.
     pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<()> {
         tokio::select! {
             () = self.sms_inbox.receive() => Ok(()),
@@ -69,14 +71,14 @@ impl SignUpWorkload<'_> {
     async fn run_users(&self, stop: &watch::Receiver<bool>) -> Result<()> {
         let owners = (0..OWNERS).map(|_| repeat(stop, async || self.run_account_lifecycle().await));
         let (owners, wrong, rejected) = futures::try_join!(
-            async { try_join_all(owners).await.context("an account's owner") },
+            async { try_join_all(owners).await.context("account owner") },
             async {
                 let guesses = repeat(stop, async || self.guess_pins().await);
-                guesses.await.context("a stranger who guesses PINs")
+                guesses.await.context("attacker guessing PINs")
             },
             async {
                 let floods = repeat(stop, async || self.flood_pin_requests().await);
-                floods.await.context("strangers who request PINs")
+                floods.await.context("attackers requesting PINs")
             }
         )?;
         let accounts: Vec<Account> = owners.into_iter().flatten().collect();
@@ -86,7 +88,7 @@ impl SignUpWorkload<'_> {
         let sms_count = self.sms_inbox.max_sms_per_phone();
         ensure!(
             sms_count <= DAILY_SMS_MAX,
-            "{sms_count} text messages to one number"
+            "{sms_count} SMS messages were sent to one number"
         );
         let (wrong, rejected) = (wrong.iter().sum(), rejected.iter().sum());
         let linked = accounts.iter().filter(|account| account.has_linked());
@@ -94,7 +96,7 @@ impl SignUpWorkload<'_> {
             (accounts.len(), ACCOUNTS_MIN, "accounts"),
             (linked.count(), LINKED_MIN, "linked devices"),
             (wrong, WRONG_PINS_MIN, "wrong PINs"),
-            (rejected, REJECTED_MIN, "rejected requests for PINs"),
+            (rejected, REJECTED_MIN, "rejected PIN requests"),
         ])
     }
 
@@ -103,10 +105,11 @@ impl SignUpWorkload<'_> {
         format!("+49151{number:08}")
     }
 
-    /// Requests a PIN and receives it. `None` if the answer was lost. The caller then gives up the number, because it may get
-    /// more than one PIN.
+    /// Requests a PIN and receives it. Returns `None` if the response was lost; the caller then
+    /// abandons the number, because it may get more than one PIN.
     async fn request_pin(&self, phone: &str, index: usize) -> Result<Option<(PinRequest, String)>> {
-        // A network must wait between two requests for one number.
+        // Use a different network each time, because a network must wait between requests for the
+        // same number.
         let Some(request) = self.clients[index].request_pin(phone).await else {
             return Ok(None);
         };
@@ -115,7 +118,7 @@ impl SignUpWorkload<'_> {
         Ok(Some((request, pin)))
     }
 
-    /// An account from its first device to a new phone.
+    /// Takes an account from its first device to a new phone.
     async fn run_account_lifecycle(&self) -> Result<Option<Account>> {
         let phone = self.new_phone_number();
         let Some(device) = self.register(&phone, "phone", 0).await? else {
@@ -138,7 +141,8 @@ impl SignUpWorkload<'_> {
         Ok(Some(account))
     }
 
-    /// Registers a phone number after `earlier` other registrations of it. `None` if an answer was lost.
+    /// Registers a phone number that has been registered `index` times before. Returns `None` if a
+    /// response was lost.
     async fn register(&self, phone: &str, name: &str, index: usize) -> Result<Option<Credentials>> {
         let Some((request, pin)) = self.request_pin(phone, index).await? else {
             return Ok(None);
@@ -154,8 +158,9 @@ impl SignUpWorkload<'_> {
         }))
     }
 
-    /// Several devices enter the same code at once. Returns the one that was added. `None` if a lost call to create a code was
-    /// carried out late and replaced the code.
+    /// Submits the same link code from several devices concurrently and returns the one that was
+    /// added. Returns `None` if a lost request to create a code was applied late and replaced the
+    /// code.
     async fn link(&self, owner: &Credentials) -> Result<Option<Credentials>> {
         let client = &self.clients[0];
         let code = client
@@ -183,7 +188,7 @@ impl SignUpWorkload<'_> {
         Ok(linked.pop())
     }
 
-    /// Removes a device that has sessions.
+    /// Removes a device that has open sessions.
     async fn remove(&self, owner: &Credentials, device: &Credentials) -> Result<()> {
         let options = self.servers.options(device);
         let sessions = [
@@ -218,16 +223,16 @@ impl SignUpWorkload<'_> {
             );
             ensure!(
                 is_revoked,
-                "a former device called the service: {response:?}"
+                "a revoked device could call the service: {response:?}"
             );
             let client = Client::connect(self.servers.options(device))?;
             let ready = with_timeout(
                 STEP_TIMEOUT,
-                "the rejection of a former device",
+                "the rejection of a revoked device",
                 client.ready(),
             )
             .await?;
-            ensure!(ready.is_err(), "a former device has logged in");
+            ensure!(ready.is_err(), "a revoked device logged in");
         }
         Ok(())
     }
@@ -238,13 +243,17 @@ impl SignUpWorkload<'_> {
             .await?
             .map_err(rejection_error)?;
         let actual = devices.len();
-        ensure!(actual == expected, "{actual} devices instead of {expected}");
+        ensure!(
+            actual == expected,
+            "found {actual} devices, expected {expected}"
+        );
         let caller = devices.iter().find(|device| device.is_caller);
         ensure!(caller.is_some_and(|caller| caller.device == owner.device));
         Ok(())
     }
 
-    /// Enters nine wrong PINs at once, at all nodes, and then the right one. Returns how many were answered with `WRONG_PIN`.
+    /// Submits nine wrong PINs concurrently, across all nodes, and then the correct one. Returns
+    /// the number of `WRONG_PIN` responses.
     async fn guess_pins(&self) -> Result<Option<usize>> {
         let Some((request, correct_pin)) = self.request_pin(&self.new_phone_number(), 0).await?
         else {
@@ -262,14 +271,14 @@ impl SignUpWorkload<'_> {
         let wrong = codes.iter().filter(|code| **code == Code::WrongPin).count();
         ensure!(
             wrong <= PIN_ATTEMPTS_MAX,
-            "one request accepted {wrong} tries"
+            "one PIN request allowed {wrong} attempts"
         );
         let last = submit(correct_pin).await?;
-        ensure!(last == Code::PinExpired, "the right PIN gets {last:?}");
+        ensure!(last == Code::PinExpired, "the correct PIN got {last:?}");
         Ok(Some(wrong))
     }
 
-    /// One request from each network, all for the same number. Returns how many were rejected.
+    /// Requests a PIN for the same number from every network. Returns the number of rejections.
     async fn flood_pin_requests(&self) -> Result<Option<usize>> {
         let phone = self.new_phone_number();
         let requests = self.clients.iter().map(|client| {
@@ -279,10 +288,7 @@ impl SignUpWorkload<'_> {
         let responses = try_join_all(requests).await?;
         let rejections: Vec<Code> = responses.into_iter().filter_map(Result::err).collect();
         let limited = rejections.iter().all(|code| *code == Code::TooManyRequests);
-        ensure!(
-            limited,
-            "requests for a PIN were rejected with {rejections:?}"
-        );
+        ensure!(limited, "PIN requests were rejected with {rejections:?}");
         let accepted = self.clients.len() - rejections.len();
         ensure!(
             accepted <= DAILY_SMS_MAX,
@@ -299,7 +305,8 @@ impl Account {
     }
 }
 
-/// Repeats a round until `stop` is set, at most [`ROUNDS_MAX`] times. Returns the results of the complete rounds.
+/// Repeats a round until `stop` is set, at most [`ROUNDS_MAX`] times. Returns the results of the
+/// completed rounds.
 async fn repeat<T>(
     stop: &watch::Receiver<bool>,
     round: impl AsyncFn() -> Result<Option<T>>,
@@ -315,7 +322,7 @@ async fn repeat<T>(
     Ok(results)
 }
 
-/// All PINs that differ from this one in the first digit only.
+/// Returns all PINs that differ from the correct one only in the first digit.
 fn wrong_pins(correct_pin: &str) -> impl Iterator<Item = String> {
     let (first, rest) = correct_pin.split_at(1);
     ('0'..='9')
@@ -327,7 +334,7 @@ fn check_totals(totals: [(usize, usize, &str); 4]) -> Result<()> {
     for (actual, min, description) in totals {
         ensure!(
             actual >= min,
-            "only {actual} {description}, of at least {min}"
+            "only {actual} {description}, expected at least {min}"
         );
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! One person writes to another, and both have only XMPP. Their connections break, they come back at other nodes, and the sender
-//! sends again what was not acknowledged. Every acknowledged message must arrive, in order.
+//! One user sends to another, both over XMPP only. Their connections break, they reconnect to other
+//! nodes, and the sender resends unacked messages. Every acked message must arrive, in order.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,55 +14,56 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::DELIVERY_TIMEOUT;
 use crate::xmpp::{Account, XmppClient, attribute};
 
-/// Interval between two messages.
+/// Interval between messages.
 const SEND_INTERVAL: Duration = Duration::from_millis(20);
-/// Messages that may be unacknowledged.
+/// Maximum number of unacked messages.
 const WINDOW: u64 = 100;
-/// Pause before the next connection.
+/// Delay before reconnecting.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-/// The longest time that a client stays at one node.
+/// Maximum time that a client stays connected to one node.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(40);
-/// Messages that the receiver takes before its connection breaks.
+/// Maximum number of messages that the receiver reads before its connection breaks.
 const CONNECTION_MESSAGES_MAX: u64 = 1_000;
-/// A run with fewer messages proves nothing.
+/// Minimum number of messages for a run to be meaningful.
 const MESSAGES_MIN: u64 = 100;
-/// Message ids begin like this. They are long enough to be used as ids by the server.
+/// Prefix of message ids. It makes them long enough for the server to use as its own ids.
 const ID_PREFIX: &str = "talk-0123456789-";
 
-/// The two people.
+/// The two XMPP users.
 pub struct XmppPair {
-    /// The nodes' ports for XMPP that begin with TLS.
+    /// The nodes' XMPP addresses for direct TLS.
     pub nodes: Vec<SocketAddr>,
     /// The nodes' certificate.
     pub certificate: PathBuf,
-    /// Who writes.
+    /// The sending user.
     pub sender: Account,
-    /// Who reads.
+    /// The receiving user.
     pub receiver: Account,
-    /// Seed of all random choices.
+    /// Seed for all random choices.
     pub seed: u64,
 }
 
-/// The sender's messages have the numbers 0, 1, 2, ...
+/// The sender's progress. Messages are numbered from 0.
 #[derive(Default)]
 struct SendProgress {
     next: u64,
-    /// The server has acknowledged all before this one.
+    /// The server has acked all messages before this one.
     acked: u64,
 }
 
 #[derive(Default)]
 struct ReceiveProgress {
     next: u64,
-    /// A message that came too early.
+    /// A message that arrived ahead of its predecessors.
     out_of_order: Option<u64>,
 }
 
 impl XmppPair {
-    /// Writes until `stop` is set, and reads until everything has arrived. Returns the number of messages.
+    /// Sends until `stop` is set and receives until everything has arrived. Returns the number of
+    /// messages.
     ///
     /// # Errors
-    /// When a message is lost or comes too early, or does not arrive in time.
+    /// Fails if a message is lost, arrives out of order, or does not arrive in time.
     pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<u64> {
         let total = watch::Sender::new(None);
         let sending = async {
@@ -72,7 +73,10 @@ impl XmppPair {
         };
         let receiving = async { self.receive(&total).await.context("the receiver") };
         let ((), received) = futures::try_join!(sending, receiving)?;
-        ensure!(received >= MESSAGES_MIN, "only {received} messages");
+        ensure!(
+            received >= MESSAGES_MIN,
+            "only {received} messages were received"
+        );
         Ok(received)
     }
 
@@ -102,7 +106,7 @@ impl XmppPair {
                 let unacked = sent.next - sent.acked;
                 ensure!(
                     stopped_at.elapsed() < DELIVERY_TIMEOUT,
-                    "{unacked} messages are open: {result:?}"
+                    "{unacked} messages are still unacked: {result:?}"
                 );
             }
             sleep(RECONNECT_DELAY).await;
@@ -110,7 +114,7 @@ impl XmppPair {
         Ok(sent.next)
     }
 
-    /// Sends over one connection. Returns when `stop` is set and everything is acknowledged.
+    /// Sends over one connection. Returns once `stop` is set and everything is acked.
     async fn send_session(
         &self,
         attempt: usize,
@@ -133,7 +137,7 @@ impl XmppPair {
                 element = client.read_element() => {
                     let element = element?;
                     if element.starts_with("<a ") {
-                        let count: u64 = attribute(&element, "h").context("no count")?.parse()?;
+                        let count: u64 = attribute(&element, "h").context("the ack has no count")?.parse()?;
                         sent.acked = sent.acked.max(first + count);
                     } else if element.starts_with("<message") && element.contains("type='error'") {
                         bail!("rejected: {element}");
@@ -160,7 +164,7 @@ impl XmppPair {
         let (mut progress, mut stopped_at) = (ReceiveProgress::default(), None);
         for attempt in 1.. {
             let quota = rng.random_range(1..=CONNECTION_MESSAGES_MAX);
-            // A connection that breaks is usual.
+            // Broken connections are expected.
             let result = timeout(
                 CONNECTION_LIFETIME,
                 self.receive_session(attempt, &mut progress, quota, total),
@@ -169,7 +173,10 @@ impl XmppPair {
             drop(result);
             sleep(RECONNECT_DELAY).await;
             if let Some(out_of_order) = progress.out_of_order {
-                bail!("message {out_of_order} came, but {} did not", progress.next);
+                bail!(
+                    "message {out_of_order} arrived, but {} did not",
+                    progress.next
+                );
             }
             let Some(total) = *total.borrow() else {
                 continue;
@@ -181,13 +188,13 @@ impl XmppPair {
             let received = progress.next;
             ensure!(
                 stopped_at.elapsed() < DELIVERY_TIMEOUT,
-                "{received} of {total} came"
+                "only {received} of {total} messages arrived"
             );
         }
         Ok(progress.next)
     }
 
-    /// Receives over one connection, which breaks before the last messages are acknowledged.
+    /// Receives over one connection, which breaks before the last messages are acked.
     async fn receive_session(
         &self,
         attempt: usize,
@@ -202,7 +209,7 @@ impl XmppPair {
         while progress.next < end && *total.borrow_and_update() != Some(progress.next) {
             let element = tokio::select! {
                 element = client.read_element() => element?,
-                // The last message may come before its sender knows the total.
+                // The last message may arrive before the sender knows the total.
                 Ok(_) = total.changed() => continue,
             };
             if element.starts_with("<r ") {

@@ -1,4 +1,5 @@
-//! The figures of `docs/BACKUPS.md`: the rates of a backup and a restoration, and how long messages take meanwhile.
+//! Measures the figures in `docs/BACKUPS.md`: backup and restore throughput, and message latency
+//! during a backup.
 
 use std::fs;
 use std::sync::Arc;
@@ -15,12 +16,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
 
 const USERS: usize = 100;
-/// For each user, of [`QUEUED_BYTES`].
+/// Messages queued per user, each of [`QUEUED_BYTES`] bytes.
 const QUEUED_MESSAGES: usize = 2_000;
 const QUEUED_BYTES: usize = 1_000;
 const FILES: usize = 20;
 const FILE_BYTES: usize = 10_000_000;
-/// Between two messages whose latency is measured.
+/// Interval between the messages whose latency is measured.
 const SEND_INTERVAL: Duration = Duration::from_millis(2);
 const BASELINE_DURATION: Duration = Duration::from_secs(10);
 const NO_LIMITS: &str = "[session]\nmessages_per_second = 0\nbytes_per_second = 0\n";
@@ -37,7 +38,8 @@ async fn send(client: &Client, to: &str, bytes: usize) -> Result<()> {
     Ok(())
 }
 
-/// Sends at even intervals while `work` runs, and prints the times from when each message was due to its first tick.
+/// Sends at a fixed rate while `work` runs, and prints the latency from each message's scheduled
+/// time to its acceptance.
 async fn measure<T>(
     label: &str,
     client: &Arc<Client>,
@@ -54,7 +56,7 @@ async fn measure<T>(
     };
     let output = tokio::select! {
         output = work => output,
-        () = load => unreachable!("a cycle has no end"),
+        () = load => unreachable!("a cycle never ends"),
     };
     let mut latencies = sends
         .join_all()
@@ -73,7 +75,7 @@ async fn measure<T>(
     Ok(output)
 }
 
-/// Goal: a backup of some hundred megabytes, made under load, has all that waited.
+/// A backup of several hundred megabytes, taken under load, contains all queued messages.
 #[tokio::test]
 async fn large_backup_under_load_is_restored() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(16).toml(NO_LIMITS)).await?;

@@ -1,4 +1,4 @@
-//! A group of which one member cannot be reached for long.
+//! A group in which one member is unreachable for a long time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,22 +13,29 @@ const OUTAGE_DURATION: Duration = Duration::from_secs(60);
 const SEND_INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Reads so many messages of the group, and returns their places.
+/// Receives `count` group messages and returns their seqs.
 async fn receive_seqs(client: &Client, count: usize) -> Result<Vec<u64>> {
     let (mut entries, mut seqs) = (client.entries(), Vec::new());
     while seqs.len() < count {
-        let incoming = with_timeout(TIMEOUT, "a message of the group", entries.next()).await?;
-        let incoming = incoming.context("the client has ended")?;
+        let incoming = with_timeout(TIMEOUT, "a group message", entries.next()).await?;
+        let incoming = incoming.context("the client has stopped")?;
         client.ack(incoming.cursor());
         if let Incoming::Delivery(delivery) = incoming {
-            seqs.push(delivery.envelope.message_ref.context("no place")?.seq);
+            seqs.push(
+                delivery
+                    .envelope
+                    .message_ref
+                    .context("the message has no message ref")?
+                    .seq,
+            );
         }
     }
     Ok(seqs)
 }
 
-/// Goal: a member whose shard has no majority holds up no other member, and gets everything once and in order when it is back. Method:
-/// of five nodes, two that hold Bob's shard die for a minute. The shards of the group, of Ann and of Carol keep a majority.
+/// A member whose shard has no majority does not block other members, and receives everything
+/// exactly once and in order afterwards. Two of five nodes, both holding Bob's shard, are down for
+/// a minute. The shards of the group, Ann and Carol keep a majority.
 #[tokio::test]
 async fn unavailable_member_does_not_block_group() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(5).exclusive()).await?;
@@ -47,10 +54,10 @@ async fn unavailable_member_does_not_block_group() -> Result<()> {
         .filter(keeps_majority);
     let (ann, carol) = (others.next(), others.next());
     let ann = cluster
-        .add_device(&ann.context("no such user")?, "phone")
+        .add_device(&ann.context("found no suitable user")?, "phone")
         .await?;
     let carol = cluster
-        .add_device(&carol.context("no such user")?, "phone")
+        .add_device(&carol.context("found no suitable user")?, "phone")
         .await?;
     let bob = cluster.add_device(bob, "phone").await?;
     let account = Accounts::new(cluster.local.client_urls())?
@@ -80,7 +87,7 @@ async fn unavailable_member_does_not_block_group() -> Result<()> {
     let (start, mut sent) = (Instant::now(), Vec::new());
     while start.elapsed() < OUTAGE_DURATION {
         let sending = writer.send(&group, "Is Bob here?", SendOptions::default());
-        let response = with_timeout(TIMEOUT, "the first tick", sending)
+        let response = with_timeout(TIMEOUT, "the message is accepted", sending)
             .await??
             .await?;
         sent.push(response.message_ref.context("rejected")?.seq);
@@ -88,16 +95,19 @@ async fn unavailable_member_does_not_block_group() -> Result<()> {
     }
     ensure!(
         receive_seqs(&reader, sent.len()).await? == sent,
-        "Carol lacks some"
+        "Carol is missing messages"
     );
-    println!("{} messages while a member was out of reach", sent.len());
+    println!(
+        "{} messages sent while a member was unreachable",
+        sent.len()
+    );
     for node in &down {
         cluster.restart(*node).await?;
     }
     let phone = Client::connect(bob_options)?;
     ensure!(
         receive_seqs(&phone, sent.len()).await? == sent,
-        "Bob lacks some"
+        "Bob is missing messages"
     );
     for client in [writer, reader, phone] {
         client.close().await;

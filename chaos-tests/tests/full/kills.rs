@@ -1,4 +1,4 @@
-//! The workload of many users while nodes are killed repeatedly.
+//! A multi-user workload with repeated node kills.
 
 use std::time::Duration;
 
@@ -13,8 +13,9 @@ const SEED: u64 = 7;
 const KILLS: usize = 20;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Goal: the contract holds for all users while any node may die at any moment. Method: the seeded workload, including
-/// ticks, in rounds. In each round a random node is killed with -9 after a random part of a second, and started again.
+/// The contract holds for all users even if any node can die at any moment. Runs the seeded
+/// workload, including receipts, in rounds. Each round kills a random node with SIGKILL after a
+/// random fraction of a second, then restarts it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contract_holds_under_twenty_kills() -> Result<()> {
     let mut rng = StdRng::seed_from_u64(SEED);
@@ -23,7 +24,7 @@ async fn contract_holds_under_twenty_kills() -> Result<()> {
     for round in 0..KILLS {
         let mut devices = Vec::new();
         for user in users {
-            // New devices in each round, because a device can never reuse a message id.
+            // Use new devices in each round, because a device can never reuse a message id.
             let user = format!("{user}{round:02}");
             for name in ["phone", "laptop"] {
                 devices.push(cluster.add_device(&user, name).await?);

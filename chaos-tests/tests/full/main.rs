@@ -1,6 +1,6 @@
-//! Tests that take minutes: repeated kills, load, and a trace of every system call.
+//! Tests that take minutes: repeated kills, heavy load, and system call tracing.
 //!
-//! Run by `cargo xtask test --full`. The binary under test comes from `ROOST_BIN`.
+//! Run by `cargo xtask test --full`. `ROOST_BIN` names the binary under test.
 
 mod backup;
 mod group_outage;

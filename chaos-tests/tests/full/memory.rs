@@ -7,14 +7,14 @@ use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 
 const SENDERS: usize = 4;
 const RECIPIENTS_PER_SENDER: usize = 5;
-/// Number of entries in each queue, below all bounds of a queue.
+/// Number of entries per queue, below all queue limits.
 const ENTRIES: usize = 50_000;
 const IDLE_KIB_MAX: u64 = 200_000_000 / 1024;
 const GROWTH_KIB_MAX: u64 = 100_000_000 / 1024;
 
-/// Goal: an idle node with 32 shards uses less than 200 MB, and a million queued entries add less than 100 MB to any node,
-/// even at its peak. Method: default settings. The kernel's count of each process before, and its high-water mark after,
-/// twenty queues of 50,000 entries.
+/// An idle node with 32 shards uses less than 200 MB, and a million queued entries add less than
+/// 100 MB to any node, even at peak. With default settings, compares each process's RSS before
+/// filling twenty queues of 50,000 entries with its high-water mark afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn million_queued_entries_use_disk_not_memory() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3).shards(32).exclusive()).await?;
@@ -30,7 +30,7 @@ async fn million_queued_entries_use_disk_not_memory() -> Result<()> {
     let mut before = Vec::new();
     for k in 1..=3 {
         let idle = cluster.memory_kib(k)?;
-        ensure!(idle < IDLE_KIB_MAX, "node {k} has {idle} KiB when idle");
+        ensure!(idle < IDLE_KIB_MAX, "node {k} uses {idle} KiB when idle");
         before.push(idle);
     }
 
@@ -60,7 +60,7 @@ async fn million_queued_entries_use_disk_not_memory() -> Result<()> {
     for (k, idle) in (1..=3).zip(before) {
         let peak = cluster.peak_memory_kib(k)?;
         let growth = peak.saturating_sub(idle);
-        println!("node {k}: {idle} KiB idle, {peak} KiB at most: {growth} KiB more");
+        println!("node {k}: {idle} KiB idle, {peak} KiB peak, {growth} KiB growth");
         ensure!(growth < GROWTH_KIB_MAX, "node {k} grew by {growth} KiB");
     }
     cluster.finish().await

@@ -1,4 +1,4 @@
-//! Tools of others read the description of the HTTP API from a node, and call the node with it.
+//! Third-party tools fetch the OpenAPI spec from a node and use it to call the node.
 
 use std::path::Path;
 
@@ -7,7 +7,8 @@ use roost_chaos_tests::cli::{self, Cli};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use tokio::process::Command;
 
-/// The fuzzer does not expect that all calls which fit the schema succeed: a schema cannot say how long an encoded id may be.
+/// The fuzzer does not require every schema-valid request to succeed, because a schema cannot
+/// express the maximum length of an encoded id.
 const SCRIPT: &str = r#"
     python3 -m venv "$TOOLS"
     . "$TOOLS/bin/activate"
@@ -26,7 +27,7 @@ assert get_ticks.sync("user:42", "a/1", client=client).status == "accepted"
         --checks all --exclude-checks positive_data_acceptance --suppress-health-check too_slow
 "#;
 
-/// Goal: a generated client works, and a fuzzer finds no answer that fails or differs from the description.
+/// A generated client works, and a fuzzer finds no response that fails or deviates from the spec.
 #[tokio::test]
 async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -46,7 +47,7 @@ async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
         .env("NO_PROXY", "127.0.0.1")
         .kill_on_drop(true)
         .status();
-    let status = status.await.context("cannot start sh")?;
-    ensure!(status.success(), "{status}; the output above says why");
+    let status = status.await.context("failed to start sh")?;
+    ensure!(status.success(), "{status}; see the output above");
     cluster.finish().await
 }

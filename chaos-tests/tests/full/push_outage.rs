@@ -1,4 +1,4 @@
-//! A push service that is down for long.
+//! A long outage of the push service.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,16 +11,17 @@ use roost_local::SmsSink;
 
 const PHONES: usize = 100;
 const OUTAGE_DURATION: Duration = Duration::from_secs(600);
-/// Calls for each phone meanwhile. A node makes five, and then waits for half a minute.
+/// Maximum number of calls per phone during the outage. A node makes five, then backs off for 30 s.
 const CALLS_MAX: usize = 100;
-/// Time until the last phone is woken, when the service is back.
+/// Timeout for the last phone to be notified once the service is back.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(90);
-/// Time in which no phone may be woken again.
+/// Period in which no phone may be notified again.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Goal: no wake-up is lost while the push service is down for ten minutes, the service is not flooded meanwhile or afterwards, and each
-/// phone is woken once. Method: a webhook that rejects all calls for so long, and a message to each of 100 phones that sleep.
+/// No push notification is lost during a ten-minute outage of the push service, the service is not
+/// flooded during or after it, and each phone is notified once. A webhook rejects all calls for
+/// that long, while each of 100 offline phones has a message queued.
 #[tokio::test]
 async fn push_notifications_survive_ten_minute_outage() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -42,7 +43,7 @@ async fn push_notifications_survive_ten_minute_outage() -> Result<()> {
             .set_push_target(PushService::Webhook, &phone.user)
             .await?;
         let sending = ann.send(&phone.user, "Are you there?", SendOptions::default());
-        with_timeout(TIMEOUT, "the first tick", sending)
+        with_timeout(TIMEOUT, "the message is accepted", sending)
             .await??
             .await?;
         pending.insert(phone.user);
@@ -57,10 +58,14 @@ async fn push_notifications_survive_ten_minute_outage() -> Result<()> {
     sink.reject_all(None);
     while !pending.is_empty() {
         let push = with_timeout(PUSH_TIMEOUT, "a wake-up", sink.next_push()).await?;
-        ensure!(pending.remove(&push.user), "{} was woken twice", push.user);
+        ensure!(
+            pending.remove(&push.user),
+            "{} was notified twice",
+            push.user
+        );
     }
     let duplicate = tokio::time::timeout(QUIET_PERIOD, sink.next_push()).await;
-    ensure!(duplicate.is_err(), "woken again: {duplicate:?}");
+    ensure!(duplicate.is_err(), "duplicate notification: {duplicate:?}");
     ann.close().await;
     cluster.finish().await
 }

@@ -1,8 +1,9 @@
-//! Leaderships under a load that uses all processors.
+//! Leader stability under a load that saturates all CPUs.
 //!
-//! Measured on two processors with 32 shards: no leadership moves, even beside ten other processes that compete for the
-//! processors. Leaderships do move after the founding: the first leader of a shard is any node, and a few seconds later the
-//! shard is handed over to its preferred node. The test waits for this first.
+//! Measured on two CPUs with 32 shards: no leader changes, even with ten other processes competing
+//! for CPU time. Leaders do change after bootstrap: a shard's first leader is arbitrary, and
+//! leadership is transferred to its preferred node a few seconds later. The test waits for this
+//! first.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -18,24 +19,26 @@ use tokio::time::Instant;
 
 const SENDERS: usize = 8;
 const SHARDS: u32 = 32;
-/// Number of messages that each sender has in flight.
+/// Number of messages in flight per sender.
 const PIPELINE: usize = 256;
 const BODY_BYTES: usize = 256;
 const LOAD_DURATION: Duration = Duration::from_secs(25);
-/// Limit until all shards are led by their preferred nodes, before the load begins.
+/// Timeout for all shards to be led by their preferred nodes, before the load starts.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Leaders stay if none has changed for this long: nodes hand shards over 5 s after the start.
+/// Leaders count as stable after this long without a change. Nodes transfer leadership 5 s after
+/// startup.
 const STABLE_PERIOD: Duration = Duration::from_secs(10);
-/// Each of three nodes leads a third of the shards, including the meta shard.
+/// Each of the three nodes leads a third of the shards, including the meta shard.
 const LEADERS_PER_NODE: usize = SHARDS as usize / 3;
-/// Allowed number of new leaders under load: a busy machine may stall for longer than any time-out.
+/// Maximum number of leader changes under load. A busy machine may stall for longer than any
+/// timeout.
 const CHANGES_MAX: usize = SHARDS as usize / 4;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Text in a node's log when one of its replicas becomes the leader.
+/// Text that a node logs when one of its replicas becomes leader.
 const ELECTED_LOG_MARKER: &str = " leads ";
 
-/// Goal: a saturated cluster keeps its leaders and loses no message. Method: eight senders in pipelines to eight offline
-/// users for 25 s. New leaders are counted in the nodes' logs.
+/// A saturated cluster keeps its leaders and loses no messages. Eight senders send pipelined
+/// messages to eight offline users for 25 s. Leader changes are counted in the nodes' logs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saturated_nodes_keep_their_leaders() -> Result<()> {
     let large_queues = "[queue]\nentries_max = 100_000_000\nbytes_max = 60_000_000_000\n";
@@ -55,11 +58,11 @@ async fn saturated_nodes_keep_their_leaders() -> Result<()> {
         pairs.push((sender, receiver));
     }
     let admin = cluster.admin()?;
-    // The first leaders may be spread evenly by chance. They are still handed over then.
+    // The initial leaders may be balanced by chance, but leadership is still transferred.
     let last_change = Cell::new((0, Instant::now()));
     poll_until(
         SETTLE_TIMEOUT,
-        "leaders spread evenly and stay",
+        "leaders are balanced and stable",
         async || {
             let mut led = BTreeMap::new();
             for shard in admin.status().await?.shards {
@@ -79,7 +82,7 @@ async fn saturated_nodes_keep_their_leaders() -> Result<()> {
     let accepted = try_join_all(loads).await?;
     let changes = count_elections(&cluster)? - before;
     let total: usize = accepted.iter().sum();
-    println!("{changes} changes of leaders, {total} messages accepted in {LOAD_DURATION:?}");
+    println!("{changes} leader changes, {total} messages accepted in {LOAD_DURATION:?}");
     for ((_, receiver), accepted) in pairs.iter().zip(accepted) {
         let listener =
             RecordingClient::listen(&cluster.history, cluster.client_options(receiver), None)?;
@@ -87,7 +90,7 @@ async fn saturated_nodes_keep_their_leaders() -> Result<()> {
         record_drained(&cluster.history, receiver);
         listener.close().await;
     }
-    ensure!(changes <= CHANGES_MAX, "{changes} changes of leaders");
+    ensure!(changes <= CHANGES_MAX, "{changes} leader changes");
     cluster.finish().await
 }
 

@@ -1,4 +1,5 @@
-//! Nodes whose address changed. A node's name and addresses are attributes; its identity is in its data directory.
+//! Address changes. A node is identified by its data directory; its name and addresses are only
+//! attributes.
 
 use std::path::Path;
 
@@ -24,7 +25,7 @@ async fn status(cli: &Cli) -> Result<Value> {
     Ok(output.json()?[0].clone())
 }
 
-/// Waits until the cluster's record has these client ports, and all nodes are connected.
+/// Waits until the cluster record lists these client ports, and all nodes are connected.
 async fn wait_for_ports(cli: &Cli, ports: [u16; 3]) -> Result<Value> {
     let expected = ports.map(|port| format!("127.0.0.1:{port}"));
     poll_until(
@@ -46,16 +47,19 @@ async fn wait_for_ports(cli: &Cli, ports: [u16; 3]) -> Result<Value> {
     .await
 }
 
-/// Goal: a cluster continues after all its nodes have moved at once, also when a node now uses another node's former port.
-/// Method: run `roost dev`, send a message to an offline user, and run `roost dev` on the same data with every port one
-/// higher. The nodes can find each other only by announcing themselves at `cluster.initial_nodes`. The message arrives, the
-/// cluster's record is updated, and each node logs the change. Then repeat with unused ports.
+/// A cluster keeps working after all nodes change addresses simultaneously, even if a node takes
+/// over another node's former port.
+///
+/// Runs `roost dev`, then reruns it on the same data with every port increased by one, so the nodes
+/// can find each other only by announcing themselves at `cluster.initial_nodes`. A message to an
+/// offline user must arrive, and the cluster record must be updated. Then repeats this with unused
+/// ports.
 #[tokio::test]
 async fn all_nodes_change_addresses_simultaneously() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
     let token = data_dir.join("admin.token");
-    // A range for four nodes also fits three nodes whose ports are one higher.
+    // A range for four nodes also fits three nodes whose ports are shifted by one.
     let first = free_base_port(4)?;
     let mut running = start(&data_dir, first, &["--shards", "4"]).await?;
     let admin = urls(first + 250);
@@ -97,8 +101,9 @@ async fn send_and_listen(cli: &Cli, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Goal: the other nodes find a node that moved, although their settings have its old address. Method: kill node 2 and start
-/// it with other ports. The record is updated, and its replicas catch up, which needs connections from their leaders.
+/// The other nodes find a node on its new ports, although their settings have its old address. The
+/// cluster record is updated, and the node's replicas catch up, which requires their leaders to
+/// connect to it.
 #[tokio::test]
 async fn one_node_changes_its_address() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive()).await?;
@@ -115,7 +120,7 @@ async fn one_node_changes_its_address() -> Result<()> {
         ports,
     )
     .await?;
-    poll_until(STEP_TIMEOUT, "node 2's replicas to follow", async || {
+    poll_until(STEP_TIMEOUT, "node 2's replicas to catch up", async || {
         let status = status(&cli.with_admin_server(cluster.local.node(3).admin_url())).await?;
         let moved = format!("127.0.0.1:{new_port}");
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -137,7 +142,7 @@ async fn one_node_changes_its_address() -> Result<()> {
     cluster.finish().await
 }
 
-/// Settings for the moved node: its own new address and the unchanged addresses of the others.
+/// Configures node 2 with its new address and the unchanged addresses of the other nodes.
 fn change_address(cluster: &mut TestCluster, client_port: u16) {
     let peer = format!("127.0.0.1:{}", client_port + 100);
     let others = [1, 3].map(|k| cluster.local.node(k).peer_address());
@@ -149,8 +154,8 @@ fn change_address(cluster: &mut TestCluster, client_port: u16) {
     cluster.local.node_mut(2).overrides_mut().toml = toml;
 }
 
-/// Goal: a copied data directory never runs beside its original, because both would vote. Method: copy a stopped node's
-/// directory, start the original again, then start the copy on other ports. The copy ends with an error that says why.
+/// A copy of a data directory never runs alongside the original, because both would vote. A node
+/// started from the copy on other ports exits with an error that gives the reason.
 #[tokio::test]
 async fn node_with_copied_data_directory_fails_to_start() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive()).await?;
@@ -182,14 +187,13 @@ async fn expect_startup_failure(config: &Path) -> Result<String> {
         .arg("--config")
         .arg(config)
         .kill_on_drop(true);
-    // An open standard input: a test's node ends when it is closed.
+    // Keep stdin open, because a test node exits when it is closed.
     node.stdin(std::process::Stdio::piped());
     node.stdout(std::process::Stdio::null())
         .stderr(std::process::Stdio::piped());
     let mut node = node.spawn()?;
     let _stdin = node.stdin.take();
-    let output =
-        with_timeout(STEP_TIMEOUT, "the end of the copy", node.wait_with_output()).await??;
+    let output = with_timeout(STEP_TIMEOUT, "the copy to exit", node.wait_with_output()).await??;
     ensure!(!output.status.success(), "{output:?}");
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }

@@ -1,4 +1,4 @@
-//! Administrative calls: their error codes, their token, and their log.
+//! Admin API: error codes, the admin token, and the audit log.
 
 use std::fs;
 use std::path::Path;
@@ -11,17 +11,17 @@ use roost_client::{Code, Credentials, ServerError};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Maximum number of devices of one account.
+/// Maximum number of devices per account.
 const DEVICES_MAX: usize = 32;
 
-/// The server's rejection of a call.
+/// Returns the server's error for a call that must be rejected.
 fn expect_rejection<T>(response: Result<T, AdminError>) -> Result<ServerError> {
     let error = response.err().context("the call was not rejected")?;
     let rejection = error.server_error().cloned();
-    rejection.with_context(|| format!("the error is not from a server: {error}"))
+    rejection.with_context(|| format!("the error did not come from a server: {error}"))
 }
 
-/// Waits until a node has written another admin token than `old` to its file.
+/// Waits until a node has written an admin token other than `old` to its token file.
 async fn wait_for_new_token(file: &Path, old: &str) -> Result<String> {
     poll_until(STEP_TIMEOUT, "a new token", async || {
         let token = fs::read_to_string(file)?;
@@ -30,8 +30,9 @@ async fn wait_for_new_token(file: &Path, old: &str) -> Result<String> {
     .await
 }
 
-/// Goal: each rejected administrative call has a stable code and says whether a retry makes sense, as in a session. Method:
-/// one node of three alone, which cannot serve yet; then all nodes, and a call for each code.
+/// Each rejected admin call has a stable code and reports whether it is retryable, as in a session.
+/// Starts with one of three nodes, which cannot serve yet, then starts the others and triggers each
+/// code.
 #[tokio::test]
 async fn each_rejection_has_a_stable_code() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(4).exclusive(), |config| config)?;
@@ -39,7 +40,7 @@ async fn each_rejection_has_a_stable_code() -> Result<()> {
     let early_admin = Admin::new(vec![cluster.local.node(1).admin_url()], "any")?;
     let rejection = poll_until(STEP_TIMEOUT, "a node without a cluster", async || {
         let rejection = expect_rejection(early_admin.status().await)?;
-        // Until the node listens, the client library must report the error itself.
+        // Until the node is listening, the error comes from the client library.
         let is_from_node = rejection.message.contains("waits for its cluster");
         Ok(is_from_node.then_some(rejection))
     });
@@ -86,14 +87,14 @@ async fn each_rejection_has_a_stable_code() -> Result<()> {
     for (code, rejection) in permanent_errors {
         ensure!(
             rejection.code == code && !rejection.retryable && !rejection.message.is_empty(),
-            "{rejection:?} instead of {code:?}"
+            "expected {code:?}, got {rejection:?}"
         );
     }
     cluster.finish().await
 }
 
-/// Goal: a leaked token ends on all nodes, also on one that was away, and its thief does not learn the new one. The log shows what was done
-/// with it, and that it was tried again.
+/// A leaked token is revoked on all nodes, including one that was down, and the attacker does not
+/// learn the new one. The audit log shows how the token was used, and that it was tried again.
 #[tokio::test]
 async fn admin_token_rotation_reaches_all_nodes() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(2)).await?;
@@ -130,7 +131,7 @@ async fn admin_token_rotation_reaches_all_nodes() -> Result<()> {
         .iter()
         .filter_map(|line| line["command"].as_str())
         .collect();
-    // A call is repeated while shards elect leaders.
+    // Calls are retried while shards elect leaders.
     commands.dedup();
     ensure!(
         commands
@@ -145,13 +146,15 @@ async fn admin_token_rotation_reaches_all_nodes() -> Result<()> {
     let name = lines[0]["account"].as_str().context("no account")?;
     ensure!(
         listing.contains(&format!("{ANN} {name} ")),
-        "{name} in {listing}"
+        "{name} not found in {listing}"
     );
     cluster.finish().await
 }
 
-/// Goal: a recovery of "meta" does not bring back a token that was ended. Method: four nodes. The leader of "meta" dies, the token is
-/// changed, and the other two replicas are lost. The fourth node, which has no replica, recovers the shard from the former leader.
+/// Recovering the meta shard does not reinstate a revoked token.
+///
+/// The meta leader is killed, the token is rotated, and the other two replicas are lost. A fourth
+/// node, which has no replica, recovers the shard from the former leader.
 #[tokio::test]
 async fn recovery_does_not_reinstate_a_revoked_token() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(4).shards(1).exclusive()).await?;
@@ -186,11 +189,11 @@ async fn recovery_does_not_reinstate_a_revoked_token() -> Result<()> {
     })
     .await?;
     for url in [url, cluster.local.node(stale).admin_url()] {
-        // Only a node that has the recovered state tells of the recovery.
+        // Only a node that has the recovered state reports the recovery.
         let admin = Admin::new(vec![url.clone()], &token)?;
         poll_until(
             STEP_TIMEOUT,
-            "the recovered state, by the new token",
+            "the recovered state, using the new token",
             async || {
                 let status = admin.status().await.ok();
                 Ok(status.filter(|status| !status.recoveries.is_empty()))

@@ -1,4 +1,5 @@
-//! The programs of an app, as the tests of `services.rs` play them: its backend, a caller of the HTTP API, and a webhook.
+//! Stand-ins for an application in the service account tests: its backend, an HTTP API client, and
+//! a webhook.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,7 +21,7 @@ use crate::examples::project_root;
 
 pub(crate) const BOT_FILE: &str = "docs/examples/bot.py";
 
-/// Signs the tokens of users.
+/// An application backend that signs user tokens.
 pub(crate) struct Backend(Ed25519KeyPair);
 
 impl Backend {
@@ -28,14 +29,14 @@ impl Backend {
         Self(Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).expect("32 bytes"))
     }
 
-    /// Makes this backend's key the only one in the file.
+    /// Writes this backend's public key as the only key in the JWKS file.
     pub(crate) fn publish(&self, file: &Path) -> Result<()> {
         let x = URL_SAFE_NO_PAD.encode(self.0.public_key());
         let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": x}]});
         Ok(std::fs::write(file, keys.to_string())?)
     }
 
-    /// A token that expires in so many seconds.
+    /// Returns a token that expires in `ttl_seconds`.
     pub(crate) fn token(&self, algorithm: &str, user: &str, ttl_seconds: i64) -> String {
         let jti = rand::random::<u32>().to_string();
         let exp = now_seconds() + ttl_seconds;
@@ -43,7 +44,8 @@ impl Backend {
         self.sign(algorithm, claims)
     }
 
-    /// Returns a token as identity providers issue it, so many seconds ago. It lives for an hour.
+    /// Returns a token in the style of an identity provider, issued `age_seconds` ago and valid for
+    /// an hour.
     pub(crate) fn provider_token(&self, user: &str, age_seconds: i64) -> String {
         let iat = now_seconds() - age_seconds;
         let claims = json!({"sub": user, "aud": "roost", "iat": iat, "exp": iat + 3_600});
@@ -67,11 +69,12 @@ fn now_seconds() -> i64 {
     now.unwrap_or_default().as_secs().cast_signed()
 }
 
-/// Calls the HTTP API with the token of a service.
+/// An HTTP API client that authenticates with a service account token.
 pub(crate) struct Api<'a>(pub(crate) &'a TestCluster, pub(crate) String);
 
 impl Api<'_> {
-    /// Makes a call such as `PUT users/42` at node `k`, again after the status 503, and expects this status.
+    /// Makes a call such as `PUT users/42` on node `k`, retrying on status 503, and expects
+    /// `status`.
     pub(crate) async fn call(&self, k: u16, call: &str, body: Value, status: u16) -> Result<Value> {
         let Self(cluster, token) = self;
         let url = cluster.local.node(k).web_url();
@@ -87,16 +90,16 @@ impl Api<'_> {
         .await?;
         ensure!(
             actual == status,
-            "{call}: {actual}, not {status}: {response}"
+            "{call}: expected {status}, got {actual}: {response}"
         );
         Ok(serde_json::from_str(&response)?)
     }
 }
 
-/// A webhook whose calls the test answers one by one.
+/// A webhook endpoint whose calls the test handles one at a time.
 pub(crate) struct Webhook(TcpListener);
 
-/// A call of a webhook. It fails if it is dropped without an answer.
+/// A webhook call. Dropping it without a response makes it fail.
 pub(crate) struct Call {
     pub(crate) request: String,
     pub(crate) messages: Vec<Value>,
@@ -108,7 +111,7 @@ impl Webhook {
         Ok(Self(TcpListener::bind("127.0.0.1:0").await?))
     }
 
-    /// Its URL with this scheme and host.
+    /// Returns the webhook's URL with this scheme and host.
     pub(crate) fn url(&self, scheme_and_host: &str) -> Result<String> {
         Ok(format!(
             "{scheme_and_host}:{}/",
@@ -119,8 +122,8 @@ impl Webhook {
     pub(crate) async fn next(&self) -> Result<Call> {
         loop {
             let (stream, _) =
-                with_timeout(STEP_TIMEOUT, "a call of the webhook", self.0.accept()).await??;
-            // A node that is killed leaves a part of its call.
+                with_timeout(STEP_TIMEOUT, "a webhook call", self.0.accept()).await??;
+            // A killed node can leave a call incomplete.
             if let Ok(call) = Call::read(stream).await {
                 return Ok(call);
             }
@@ -136,11 +139,14 @@ impl Call {
     async fn read(mut stream: TcpStream) -> Result<Self> {
         let (mut reader, mut head) = (BufReader::new(&mut stream), String::new());
         while !head.ends_with("\r\n\r\n") {
-            ensure!(reader.read_line(&mut head).await? > 0, "no whole call");
+            ensure!(
+                reader.read_line(&mut head).await? > 0,
+                "incomplete webhook call"
+            );
         }
         let mut lines = head.lines();
         let length = lines.find_map(|line| line.strip_prefix("content-length: "));
-        let mut body = vec![0; length.context("no length")?.parse()?];
+        let mut body = vec![0; length.context("no content-length header")?.parse()?];
         reader.read_exact(&mut body).await?;
         let mut call: Value = serde_json::from_slice(&body)?;
         Ok(Self {
@@ -150,16 +156,16 @@ impl Call {
         })
     }
 
-    /// `status` may be followed by headers.
+    /// Sends the response. `status` may be followed by headers.
     pub(crate) async fn respond(mut self, status: &str, body: &str) {
         let length = body.len();
         let response = format!("HTTP/1.0 {status}\r\ncontent-length: {length}\r\n\r\n{body}");
-        // A node that has gone meanwhile repeats its call.
+        // If the node has disconnected in the meantime, it retries the call.
         drop(self.stream.write_all(response.as_bytes()).await);
     }
 }
 
-/// The bot of the README, as a process.
+/// The example bot from the README, running as a process.
 pub(crate) struct Bot {
     pub(crate) process: Child,
     address: SocketAddr,
@@ -175,21 +181,21 @@ impl Bot {
             .stderr(Stdio::null())
             .kill_on_drop(true)
             .spawn()
-            .context("this test needs python3")?;
+            .context("this test requires python3")?;
         let is_open = async || Ok(TcpStream::connect(address).await.ok());
-        poll_until(STEP_TIMEOUT, "the port of the bot", is_open).await?;
+        poll_until(STEP_TIMEOUT, "the bot to listen", is_open).await?;
         Ok(Self { process, address })
     }
 
-    /// The body of its answer, if the status is 200.
+    /// Sends a request to the bot, and returns the response body. Fails unless the status is 200.
     pub(crate) async fn request(&self, request: &str) -> Result<String> {
         let (status, body) = exchange(self.address, request).await?;
-        ensure!(status == 200, "the bot has answered {status}");
+        ensure!(status == 200, "the bot responded with status {status}");
         Ok(body)
     }
 }
 
-/// Returns the status and the body of an answer that ends with its connection.
+/// Sends a request, reads until the connection closes, and returns the response's status and body.
 async fn exchange(address: SocketAddr, request: &str) -> Result<(u16, String)> {
     let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
     stream.write_all(request.as_bytes()).await?;
@@ -199,7 +205,9 @@ async fn exchange(address: SocketAddr, request: &str) -> Result<(u16, String)> {
         stream.read_to_string(&mut response),
     )
     .await??;
-    let (head, body) = response.split_once("\r\n\r\n").context("no answer")?;
+    let (head, body) = response
+        .split_once("\r\n\r\n")
+        .context("incomplete HTTP response")?;
     let status = head.split(' ').nth(1).context("no status")?;
     Ok((status.parse()?, body.to_owned()))
 }

@@ -1,4 +1,5 @@
-//! Attacks by strangers on a node with TLS. `docs/SECURITY.md` says what each of them could gain.
+//! Attacks by unauthenticated clients on a node with TLS. `docs/SECURITY.md` describes what each
+//! attack could gain.
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
@@ -23,19 +24,19 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use crate::invalid_connections::{PREFACE, goodbye_after};
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Types of TLS records.
+/// TLS record types.
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const PROTOCOL_VERSION_ALERT: u8 = 70;
 
-/// The first message of a client that offers this version of TLS and none later (RFC 5246, section 7.4.1.2).
+/// Returns a `ClientHello` that offers at most this TLS version (RFC 5246, section 7.4.1.2).
 fn client_hello(version: [u8; 2]) -> Vec<u8> {
     let body = [
         &version[..],
         &[7; 32],
-        // No session. Three cipher suites, of which one needs TLS 1.2. No compression.
+        // No session ID. Three cipher suites, one of which requires TLS 1.2. No compression.
         &[0, 0, 6, 0xc0, 0x2b, 0xc0, 0x09, 0x00, 0x2f, 1, 0],
-        // Extensions: the curve P-256, its points uncompressed, and ECDSA with SHA-256.
+        // Extensions: curve P-256, uncompressed points, and ECDSA with SHA-256.
         &[0, 22, 0, 10, 0, 4, 0, 2, 0, 23],
         &[0, 11, 0, 2, 1, 0],
         &[0, 13, 0, 4, 0, 2, 4, 3],
@@ -45,7 +46,7 @@ fn client_hello(version: [u8; 2]) -> Vec<u8> {
     [&[HANDSHAKE, 3, 1, 0, message.len() as u8], &message[..]].concat()
 }
 
-/// The first bytes that a port answers.
+/// Sends `bytes` to a port, and returns the first bytes of the response.
 async fn first_response(port: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(port).await?;
     stream.write_all(bytes).await?;
@@ -55,8 +56,8 @@ async fn first_response(port: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
     Ok(response)
 }
 
-/// Goal: old versions of TLS, whose encryption can be broken, are not spoken. Method: the first message of such a client, and as
-/// a proof of the message the same with TLS 1.2.
+/// Old TLS versions, whose encryption can be broken, are rejected. As a control, the same
+/// `ClientHello` is accepted with TLS 1.2.
 #[tokio::test]
 async fn rejects_old_tls_versions() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
@@ -73,7 +74,7 @@ async fn rejects_old_tls_versions() -> Result<()> {
     cluster.finish().await
 }
 
-/// A connection with TLS by OpenSSL. The data in it can be anything.
+/// A TLS connection through OpenSSL that can carry arbitrary data.
 struct Tls {
     stdin: ChildStdin,
     stdout: ChildStdout,
@@ -87,7 +88,7 @@ impl Tls {
         openssl.arg(port.to_string()).args(options);
         openssl.stdin(Stdio::piped()).stdout(Stdio::piped());
         openssl.stderr(Stdio::null()).kill_on_drop(true);
-        let mut process = openssl.spawn().context("cannot start openssl")?;
+        let mut process = openssl.spawn().context("failed to start openssl")?;
         Ok(Self {
             stdin: process.stdin.take().context("no standard input")?,
             stdout: process.stdout.take().context("no standard output")?,
@@ -95,12 +96,12 @@ impl Tls {
         })
     }
 
-    /// Whether the port answers an HTTP/2 client, instead of closing the connection.
+    /// Whether the port responds to an HTTP/2 client instead of closing the connection.
     async fn receives_response(mut self) -> Result<bool> {
         // The port may have closed the connection already.
         let _ = self.stdin.write_all(PREFACE).await;
         let read = self.stdout.read_u8();
-        Ok(with_timeout(STEP_TIMEOUT, "an answer or the end", read)
+        Ok(with_timeout(STEP_TIMEOUT, "a response or EOF", read)
             .await?
             .is_ok())
     }
@@ -108,13 +109,13 @@ impl Tls {
     async fn wait_closed(&mut self) -> Result<()> {
         let mut rest = Vec::new();
         let read = self.stdout.read_to_end(&mut rest);
-        with_timeout(STEP_TIMEOUT, "the end of the connection", read).await??;
+        with_timeout(STEP_TIMEOUT, "the connection to close", read).await??;
         Ok(())
     }
 }
 
-/// Goal: without the cluster's token there is no answer from the port for other nodes. Method: clients without a certificate,
-/// with one that they made themselves, and without TLS.
+/// The peer port does not respond without the cluster token. Tries clients without a certificate,
+/// with a self-signed one, and without TLS.
 #[tokio::test]
 async fn peer_port_rejects_unauthenticated_clients() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
@@ -136,12 +137,13 @@ async fn peer_port_rejects_unauthenticated_clients() -> Result<()> {
     let mut unencrypted = PeerClient::connect(format!("http://{}", node.peer_address())).await?;
     let rejected = unencrypted.traffic(futures::stream::pending()).await;
     let rejected = rejected.err().context("a call without TLS was accepted")?;
-    ensure!(rejected.message().contains("needs TLS"), "{rejected}");
+    ensure!(rejected.message().contains("requires TLS"), "{rejected}");
     cluster.finish().await
 }
 
-/// Goal: malformed data ends the session or connection that it came over, and no other. Method: a session that shares its
-/// connection with the attacker's session, and connections with HTTP/2 frames that break its rules.
+/// Malformed data closes only the session or connection on which it arrived. The victim's session
+/// shares a connection with the attacker's session, and other connections send invalid HTTP/2
+/// frames.
 #[tokio::test]
 async fn malformed_frames_do_not_affect_other_sessions() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
@@ -174,7 +176,7 @@ async fn malformed_frames_do_not_affect_other_sessions() -> Result<()> {
         ensure!(error.code() == code, "{error:?}");
     }
     for frame in [
-        // A frame of 16 MB; headers outside of any stream; a header that no table contains; no frame at all.
+        // A 16 MB frame; headers outside any stream; a header index that is in no table; garbage.
         &[0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1][..],
         &[0, 0, 1, 1, 4, 0, 0, 0, 0, 0x82],
         &[0, 0, 2, 1, 5, 0, 0, 0, 1, 0xff, 0x70],
@@ -192,7 +194,7 @@ async fn malformed_frames_do_not_affect_other_sessions() -> Result<()> {
     cluster.finish().await
 }
 
-/// Sends the headers of one request without an end. Returns when the port has closed the connection.
+/// Sends an endless header block for one request. Returns once the port has closed the connection.
 async fn flood_with_headers(port: SocketAddr) -> Result<()> {
     const FRAMES_MAX: usize = 1_000;
     const HEADERS: u8 = 1;
@@ -208,14 +210,14 @@ async fn flood_with_headers(port: SocketAddr) -> Result<()> {
             return Ok(());
         }
     }
-    bail!("{FRAMES_MAX} frames of headers were accepted")
+    bail!("{FRAMES_MAX} header frames were accepted")
 }
 
-/// Goal: users log in while strangers flood the port with half of a TLS handshake each, and with endless headers. Method: more
-/// such connections than the node accepts, and one login after the other.
+/// Users can log in while attackers flood the port with endless headers and with more half-open TLS
+/// handshakes than the node accepts.
 #[tokio::test]
 async fn floods_do_not_block_logins() -> Result<()> {
-    /// With this limit of open files, a node accepts about half as many connections of clients.
+    /// With this limit on open files, a node accepts about half as many client connections.
     const OPEN_FILES_LIMIT: &str = "--nofile=512:512";
     const HALF_OPEN: usize = 400;
     const LOGINS: usize = 5;
@@ -233,7 +235,7 @@ async fn floods_do_not_block_logins() -> Result<()> {
         anyhow::Ok(stream)
     });
     let half_open = with_timeout(STEP_TIMEOUT, "the flood", try_join_all(half_open)).await??;
-    poll_until(STEP_TIMEOUT, "the node closes connections", async || {
+    poll_until(STEP_TIMEOUT, "the node to close connections", async || {
         let closed = cluster
             .metric(1, "roost_node_closed_connections_total")
             .await?;
@@ -256,7 +258,7 @@ async fn floods_do_not_block_logins() -> Result<()> {
     cluster.finish().await
 }
 
-/// Passes data until the connection ends, and returns it.
+/// Forwards data until the connection closes, and returns a copy of it.
 async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> Vec<u8> {
     let (mut recorded, mut chunk) = (Vec::new(), [0; 4096]);
     while let Ok(read @ 1..) = from.read(&mut chunk).await {
@@ -270,8 +272,8 @@ async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
     recorded
 }
 
-/// Goal: a recording of a session is useless without its keys. Method: record the session in which a device receives a large
-/// message, and send the device's bytes again. The answer must be too small for the message.
+/// A recorded session is useless without its keys. Records a device receiving a large message, and
+/// replays the device's bytes. The response must be too small to contain the message.
 #[tokio::test]
 async fn replayed_session_receives_nothing() -> Result<()> {
     const BODY_BYTES: usize = 50_000;
@@ -305,14 +307,19 @@ async fn replayed_session_receives_nothing() -> Result<()> {
     let ((sent, received), ()) = with_timeout(2 * STEP_TIMEOUT, "the recording", both).await??;
     ensure!(
         received.len() > BODY_BYTES,
-        "the recording lacks the message"
+        "the recording does not contain the message"
     );
 
     let mut replay = TcpStream::connect(port).await?;
     replay.write_all(&sent).await?;
     let mut response = Vec::new();
-    // The node may end the connection with a reset.
-    let _ = with_timeout(STEP_TIMEOUT, "the end", replay.read_to_end(&mut response)).await?;
+    // The node may reset the connection.
+    let _ = with_timeout(
+        STEP_TIMEOUT,
+        "the connection to close",
+        replay.read_to_end(&mut response),
+    )
+    .await?;
     ensure!(response.len() < BODY_BYTES, "{} bytes", response.len());
     ensure!(cluster.queued_entries(BOB).await? == 1);
     cluster.finish().await

@@ -1,4 +1,4 @@
-//! `roost backup` and `roost restore`. The chaos scenario `backup-restore` does both under load.
+//! `roost backup` and `roost restore`. The `backup-restore` chaos scenario runs both under load.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -57,8 +57,8 @@ async fn send(cluster: &TestCluster, from: &Credentials, to: &str, text: &str) -
     Ok(())
 }
 
-/// Receives and acknowledges messages up to the one with this text, as a program that has stored
-/// these cursors, newest first. Returns their texts, and the new cursor.
+/// Receives and acknowledges messages up to the one with the text `last`, as a client that has
+/// stored these cursors, newest first. Returns their texts and the new cursor.
 async fn receive(
     cluster: &TestCluster,
     device: &Credentials,
@@ -76,7 +76,7 @@ async fn receive(
     loop {
         let incoming = with_timeout(STEP_TIMEOUT, last, entries.next())
             .await?
-            .context("the client has ended")?;
+            .context("the client has stopped")?;
         if let Incoming::Delivery(delivery) = &incoming {
             texts.push(String::from_utf8(delivery.envelope.body.to_vec())?);
         }
@@ -114,8 +114,9 @@ fn list_objects(backups: &Backups, directory: &str) -> Result<Vec<PathBuf>> {
     test_cluster::list_files(&Path::new(&backups.location).join(directory))
 }
 
-/// Goal: what has waited comes back, what was removed since stays removed if the list says so, and a device misses no new message
-/// although it has seen later ones. Method: the same backup is restored twice; the second time, the first one's numbers must not return.
+/// A restore brings back queued messages, and `--replay` reapplies later removals. A device misses
+/// no new message even though it has seen seqs beyond the backup. Restoring the same backup again
+/// must not reuse the seqs assigned after the first restore.
 #[tokio::test]
 async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
@@ -132,7 +133,7 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
     send(&cluster, &ann, CAROL, "waits").await?;
     let backups = Backups::create(&cluster).await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    poll_until(STEP_TIMEOUT, "the age of the backup", async || {
+    poll_until(STEP_TIMEOUT, "the backup age metric", async || {
         cluster.metric(1, "roost_node_backup_age_seconds").await
     })
     .await?;
@@ -149,7 +150,10 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
     let mut cursors = vec![receive(&cluster, &bob, &[], "later").await?.1];
     cluster.admin()?.remove_device(ANN, "laptop").await?;
     let log = fs::read_to_string(cluster.local.node(1).data_dir().join("admin.log"))?;
-    ensure!(!log.contains(ANN), "a phone number is in the log: {log}");
+    ensure!(
+        !log.contains(ANN),
+        "the audit log contains a phone number: {log}"
+    );
     let list = cluster.directory().join("list");
     fs::write(
         &list,
@@ -189,12 +193,13 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
             "the file has changed"
         );
     }
-    // The restored cluster goes on with the backups of the old one.
+    // The restored cluster continues the old cluster's series of backups.
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
     cluster.finish().await
 }
 
-/// Goal: a flipped bit in any part, or a missing part, is found, and nothing is written from such a backup.
+/// A flipped bit in any object, or a missing object, is detected, and a restore from such a backup
+/// writes nothing.
 #[tokio::test]
 async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
@@ -215,7 +220,7 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
     .concat();
     ensure!(
         parts.len() == 4,
-        "two shards, a file and the list: {parts:?}"
+        "expected two shards, a file and the manifest: {parts:?}"
     );
     for part in parts {
         let original = fs::read(&part)?;
@@ -242,7 +247,7 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
             backups.restore(node, &[]).await?.expect(cli::REJECTED)?;
             ensure!(
                 test_cluster::list_files(&node.data_dir())?.is_empty(),
-                "something was written"
+                "the failed restore wrote files"
             );
         }
         fs::write(&part, original)?;
@@ -255,7 +260,7 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
         .restore(node, &["--set", "cluster.shards=4"])
         .await?
         .expect(cli::USAGE)?;
-    // One bad file does not cost all accounts and messages.
+    // One corrupt file does not prevent restoring the accounts and messages.
     fs::write(
         list_objects(&backups, "files")?.pop().context("no file")?,
         "x",
@@ -278,8 +283,8 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a file is copied once, and leaves the repository with the last backup that names it. A
-/// cluster that was bootstrapped again, or another key, causes no backup to be deleted.
+/// A file is copied once, and is deleted from the repository with the last backup that references
+/// it. Neither a newly bootstrapped cluster nor a different key causes a backup to be deleted.
 #[tokio::test]
 async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
@@ -325,9 +330,9 @@ async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a copy of the admin token does not get the cluster's secret, which no change of the token
-/// would take back. A file that is damaged in the repository is copied again. A file that the
-/// cluster has lost is reported once, and does not fail all later backups.
+/// A copy of the admin token does not give access to the cluster secret, which rotating the token
+/// could not revoke. A file that is corrupt in the repository is copied again. A file that the
+/// cluster has lost fails one backup, but not all later ones.
 #[tokio::test]
 async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
@@ -355,7 +360,7 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     first.run(&["backup"], &[]).await?.expect(cli::OK)?;
     fs::write(
         list_objects(&first, "files")?.pop().context("no file")?,
-        "damaged",
+        "corrupt",
     )?;
     first.run(&["backup"], &[]).await?.expect(cli::OK)?;
     first
@@ -382,8 +387,9 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     cluster.finish().await
 }
 
-/// Every audited change of an account is replayed or reported, by its log position. The erasure of
-/// Ann's first account is only milliseconds older than the backup, and must not hit her second one.
+/// Every audited account change is replayed or reported, based on its log position. The erasure of
+/// Ann's first account precedes the backup by only milliseconds, and must not affect her second
+/// account.
 #[tokio::test]
 async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<()> {
     let mut cluster =
@@ -435,8 +441,8 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
     cluster.finish().await
 }
 
-/// The operator first restores the wrong backup. The lines that this copies into the new log are
-/// older than the right backup, and must not erase the account that was created after them.
+/// The operator first restores the wrong backup. The lines that this copies into the new log
+/// predate the correct backup, and must not erase the account that was created after them.
 #[tokio::test]
 async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
@@ -461,7 +467,7 @@ async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<
         .ready()
         .await?;
 
-    // For all that the repository knows, this cluster is a rehearsal.
+    // As far as the repository can determine, this cluster is a restore drill.
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
     let (prune, delete) = (
         ["backup", "prune"],
@@ -487,13 +493,13 @@ async fn unwritable_audit_log_fails_admin_commands_but_not_messages() -> Result<
         .remove_account(ANN)
         .await
         .err()
-        .context("it was carried out")?;
+        .context("the command succeeded")?;
     ensure!(error.to_string().contains("admin.log"), "{error}");
     send(&cluster, &ann, ANN, "the account still exists").await?;
     cluster.finish().await
 }
 
-/// The node that serves the command is down for longer than the attempts for one file take.
+/// The node that serves the command is down for longer than all retries for one file take.
 #[tokio::test]
 async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Result<()> {
     let mut cluster =
@@ -504,7 +510,7 @@ async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Resul
     let backups = Backups::create(&cluster).await?;
     let crash = async {
         let has_file = async || Ok(list_objects(&backups, "files")?.pop());
-        poll_until(STEP_TIMEOUT, "the first file is copied", has_file).await?;
+        poll_until(STEP_TIMEOUT, "the first file to be copied", has_file).await?;
         cluster.kill(1).await?;
         // This is the length of the outage that the command must survive, not a wait for an event.
         tokio::time::sleep(std::time::Duration::from_secs(15)).await;
@@ -514,11 +520,11 @@ async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Resul
     let output = output.expect(cli::OK)?;
     ensure!(
         output.stderr.contains("retrying"),
-        "the backup was over before the crash"
+        "the backup finished before the crash"
     );
     ensure!(
         output.stderr.contains("copying and verifying files: "),
-        "no progress was shown"
+        "no progress was reported"
     );
     ensure!(
         output.json()?[0]["backup"]["files"] == 2,
@@ -528,11 +534,11 @@ async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Resul
     cluster.finish().await
 }
 
-/// Goal: backups work with a bucket, and a restored cluster has its own copy of each file that was
-/// in one. The old cluster's copies are deleted only on request, and not while it may be running.
+/// Backups work with a bucket, and a restored cluster gets its own copy of each tiered file. The
+/// old cluster's copies are deleted only on request, and not while it may still be running.
 #[tokio::test]
 async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
-    /// More than one piece of an upload.
+    /// Large enough for a multipart upload.
     const BYTES: usize = 6 << 20;
     let bucket = Bucket::start().await?;
     let settings = "[storage]\npurge_deadline_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
@@ -582,12 +588,12 @@ async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
     delete(&old, &["--dry-run"]).await?.expect(cli::OK)?;
     ensure!(
         bucket.file_count().await? == 2,
-        "each cluster has its own copy"
+        "each cluster should have its own copy"
     );
     delete(&old, &[]).await?.expect(cli::OK)?;
     ensure!(
         bucket.file_count().await? == 1,
-        "the old cluster's copy is left"
+        "the old cluster's copy was not deleted"
     );
     let saved = account(&test_cluster, &bob)?
         .download(ANN, &file, test_cluster.directory(), |_, _| ())
@@ -599,7 +605,7 @@ async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
     test_cluster.finish().await
 }
 
-/// Goal: backups of earlier versions stay readable.
+/// Backups written by earlier versions remain readable.
 #[tokio::test]
 async fn restores_golden_backup() -> Result<()> {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/server/tests/golden/backup-1");
@@ -619,7 +625,8 @@ async fn restores_golden_backup() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: between two devices of the SDK, a restoration loses nothing and shows nothing twice. The program has the steps and the checks.
+/// A restore neither loses nor duplicates messages between two devices that use the TypeScript SDK.
+/// The script contains the steps and the assertions.
 #[tokio::test]
 async fn sdk_resends_messages_missing_from_the_backup() -> Result<()> {
     const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/restore.mjs");
@@ -639,14 +646,14 @@ async fn sdk_resends_messages_missing_from_the_backup() -> Result<()> {
             .stdin(std::process::Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let mut input = child.stdin.take().context("no pipe")?;
+        let mut input = child.stdin.take().context("stdin is not piped")?;
         input.write_all(format!("{step}\n").as_bytes()).await?;
         drop(input);
         ensure!(
             with_timeout(STEP_TIMEOUT, step, child.wait())
                 .await??
                 .success(),
-            "the step `{step}` has failed"
+            "step `{step}` failed"
         );
         Ok(())
     };

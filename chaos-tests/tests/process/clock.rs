@@ -1,4 +1,4 @@
-//! Wrong wall clocks on one node, and on all nodes.
+//! Wall clock skew on one node and on all nodes.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -18,13 +18,15 @@ const TEN_YEARS: ClockSkew = ClockSkew {
 };
 const MESSAGES: usize = 20;
 const HOUR_S: i64 = 3_600;
-/// Allowed error of a message's date on a busy machine.
+/// Tolerance for a message's timestamp on a busy machine, in seconds.
 const TOLERANCE_S: i64 = 600;
 
-/// Goal: if one node's clock is ten years ahead, no message expires, all clients are served, the error is measured, and the
-/// node leads no shard. Method: send messages to two offline users, restart one node with a clock ten years ahead, and send
-/// more through it and through another node. It leads no shard any more. Kill another node, so that this node is needed for
-/// a majority. Every message is delivered, some through the node with the wrong clock.
+/// If one node's clock is ten years ahead, no message expires, all clients are served, the offset
+/// is measured, and the node leads no shard.
+///
+/// Messages are sent to two offline users before and after the node restarts with the skewed clock.
+/// Another node is then killed, so that the skewed node is needed for a quorum. Every message must
+/// be delivered, some through the skewed node.
 #[tokio::test]
 async fn clock_ten_years_ahead_expires_no_messages() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive()).await?;
@@ -46,14 +48,18 @@ async fn clock_ten_years_ahead_expires_no_messages() -> Result<()> {
     clock::prepare(&mut cluster, SKEWED_NODE)?;
     TEN_YEARS.apply(&cluster, SKEWED_NODE)?;
     cluster.restart(SKEWED_NODE).await?;
-    let ahead = poll_until(STEP_TIMEOUT, "the node's clock is measured", async || {
-        let offset = cluster
-            .metric(SKEWED_NODE, "roost_node_clock_offset_seconds")
-            .await?;
-        Ok(offset.filter(|offset| *offset > 0.0))
-    });
+    let ahead = poll_until(
+        STEP_TIMEOUT,
+        "the node's clock offset to be measured",
+        async || {
+            let offset = cluster
+                .metric(SKEWED_NODE, "roost_node_clock_offset_seconds")
+                .await?;
+            Ok(offset.filter(|offset| *offset > 0.0))
+        },
+    );
     println!(
-        "node {SKEWED_NODE} says that its clock is {} s ahead",
+        "node {SKEWED_NODE} reports that its clock is {} s ahead",
         ahead.await?
     );
 
@@ -69,14 +75,15 @@ async fn clock_ten_years_ahead_expires_no_messages() -> Result<()> {
             .send_all(to, "through-right", &bodies, STEP_TIMEOUT)
             .await?;
     }
-    poll_until(STEP_TIMEOUT, "the node leads nothing", async || {
+    poll_until(STEP_TIMEOUT, "the node to lead no shard", async || {
         let status = cluster.admin_via(1)?.status().await?;
         let name = cluster.local.node(SKEWED_NODE).name();
         let node = status.nodes.iter().find(|node| node.name == name);
         let node = node.context("the status does not contain the node")?;
         let mut leaders = status.shards.iter().map(|shard| &shard.leader);
         let leads_nothing = leaders.all(|leader| !leader.is_empty() && *leader != node.id);
-        Ok(leads_nothing.then(|| println!("it leads nothing; warnings: {:?}", status.warnings)))
+        Ok(leads_nothing
+            .then(|| println!("the node leads no shard; warnings: {:?}", status.warnings)))
     })
     .await?;
 
@@ -103,9 +110,9 @@ async fn clock_ten_years_ahead_expires_no_messages() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: when the clocks of all nodes were an hour ahead, messages have the right date as soon as the clocks are right
-/// again. This also holds for a client that stays connected, and after a restart of all nodes. The cluster reports how far
-/// its own time is ahead. Method: a user sends notes to itself and checks their dates.
+/// After all clocks were an hour ahead, message timestamps are correct as soon as the clocks are.
+/// This also holds for a client that stays connected, and after a restart of all nodes. The cluster
+/// reports how far its own time is ahead.
 #[tokio::test]
 async fn timestamps_recover_immediately_after_clocks_are_corrected() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(4).exclusive(), |config| config)?;
@@ -123,7 +130,7 @@ async fn timestamps_recover_immediately_after_clocks_are_corrected() -> Result<(
     set_clocks(&cluster, HOUR_S)?;
     let client = poll_until(
         STEP_TIMEOUT,
-        "a client is told the wrong time",
+        "a client to receive the skewed time",
         async || {
             let client =
                 RecordingClient::listen(&cluster.history, cluster.client_options(&ann), None)?;
@@ -137,7 +144,7 @@ async fn timestamps_recover_immediately_after_clocks_are_corrected() -> Result<(
 
     let ahead = poll_until(
         STEP_TIMEOUT,
-        "the shard's time in the metrics",
+        "the shard time offset in the metrics",
         async || {
             let leader = cluster.leader_of(ANN).await?;
             let ahead = cluster
@@ -146,7 +153,7 @@ async fn timestamps_recover_immediately_after_clocks_are_corrected() -> Result<(
             Ok(ahead.filter(|ahead| *ahead > 0.0))
         },
     );
-    println!("its shards are {} s ahead", ahead.await?);
+    println!("the shards are {} s ahead", ahead.await?);
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     let status = cli.run(&["status"]).await?.expect(cli::OK)?.stdout;
     ensure!(status.contains(" ahead | "), "{status}");
@@ -164,14 +171,14 @@ async fn timestamps_recover_immediately_after_clocks_are_corrected() -> Result<(
 }
 
 async fn wait_for_correct_timestamps(client: &RecordingClient) -> Result<()> {
-    poll_until(STEP_TIMEOUT, "the right date", async || {
+    poll_until(STEP_TIMEOUT, "a correct timestamp", async || {
         let is_correct = measure_skew_s(client).await?.abs() < TOLERANCE_S;
         Ok(is_correct.then_some(()))
     })
     .await
 }
 
-/// Sends a note from a user to itself, and returns how far its date is ahead.
+/// Sends a message from a user to themselves, and returns how many seconds its timestamp is ahead.
 async fn measure_skew_s(client: &RecordingClient) -> Result<i64> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let prefix = format!("note-{}", now.as_millis());

@@ -1,4 +1,4 @@
-//! The command line against one node: accounts, messages, ticks, exit codes.
+//! The CLI against one node: accounts, messages, receipts and exit codes.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -28,8 +28,8 @@ pub(crate) fn column<'a>(lines: &'a [Value], name: &str) -> Vec<&'a Value> {
     lines.iter().map(|line| &line[name]).collect()
 }
 
-/// Goal: messages to an offline user wait, and arrive in order. Method: one message as an argument and four from standard
-/// input under one `--id`, then `listen`. A second `listen` finds no messages and times out.
+/// Messages to an offline user are queued and arrive in order, whether given as an argument or on
+/// stdin under one `--id`. A second `listen` finds no messages and times out.
 #[tokio::test]
 async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -84,9 +84,11 @@ async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: waiting for ticks works and does not disturb other sessions. Method: Ann's phone listens during the whole test.
-/// Meanwhile the same phone sends and waits for *delivered*, then for *read*. Its listening session must stay connected, and
-/// print Bob's answer once. Sending the same id again is answered from stored state, without a second entry.
+/// Waiting for receipts does not disturb other sessions of the same device.
+///
+/// While Ann's phone listens, it also sends and waits for *delivered*, then for *read*. The
+/// listening session must stay connected and print Bob's reply once. Resending the same ID gets a
+/// response from stored state, without a second entry.
 #[tokio::test]
 async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -107,7 +109,10 @@ async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<
                 "send", "--as", ANN, "--to", BOB, "hello", "--id", "a", "--until", until, "--json",
             ];
             let lines = cli.run(&args).await?.expect(cli::OK)?.json()?;
-            lines.into_iter().next().context("no line for the message")
+            lines
+                .into_iter()
+                .next()
+                .context("no output line for the message")
         }
     };
     let first = send("delivered").await?;
@@ -126,7 +131,7 @@ async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<
     );
     ensure!(
         bob_listener.json(STEP_TIMEOUT).await?["id"] == "a",
-        "Bob's first entry"
+        "unexpected first entry for Bob"
     );
 
     cli.run(&["send", "--as", BOB, "--to", ANN, "and you?"])
@@ -140,7 +145,7 @@ async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<
     let next = bob_listener.json(STEP_TIMEOUT).await?;
     ensure!(
         next["id"] == "b" && next["seq"] == 2,
-        "a second entry of the same id: {next}"
+        "the same ID produced a second entry: {next}"
     );
     ensure!(
         !ann_listener.has_exited()?,
@@ -151,8 +156,7 @@ async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<
     cluster.finish().await
 }
 
-/// Goal: one invalid line does not stop the others, and is reported in its place. Method: three lines, of which the second
-/// exceeds the limit of a body.
+/// A line that exceeds the body size limit is reported in order, and does not stop the other lines.
 #[tokio::test]
 async fn rejected_line_does_not_stop_later_lines() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -178,8 +182,7 @@ async fn rejected_line_does_not_stop_later_lines() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: each exit code has its documented meaning, with one clear line on standard error. Method: each kind of failure
-/// once.
+/// Each kind of failure has its documented exit code, and prints one clear line on stderr.
 #[tokio::test]
 async fn exit_codes_have_their_documented_meaning() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -220,9 +223,11 @@ async fn exit_codes_have_their_documented_meaning() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: every command reports a wrong `--server` as such, and never uses another protocol than the one
-/// asked for. Found: `https://` was treated as `http://`, and `status` reported the port for other nodes as a broken server.
-/// Method: addresses with an unknown scheme, and the node's other ports.
+/// Every command reports a wrong `--server`, and never falls back to a protocol other than the
+/// requested one.
+///
+/// Regression test: `https://` was treated as `http://`, and `status` reported the peer port as a
+/// broken server.
 #[tokio::test]
 async fn reports_wrong_server_address() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -261,7 +266,7 @@ async fn reports_wrong_server_address() -> Result<()> {
 pub(crate) fn expect_one_error_line(output: &cli::Output) -> Result<()> {
     ensure!(
         output.stderr.trim().lines().count() == 1,
-        "not one line: {}",
+        "expected exactly one line: {}",
         output.stderr
     );
     Ok(())
@@ -271,15 +276,17 @@ pub(crate) fn expect_one_error_line(output: &cli::Output) -> Result<()> {
 fn corrupt_key(cli: &Cli) -> Result<()> {
     let file = cli.credentials_file(ANN, "phone");
     let mut credentials: Value = serde_json::from_slice(&fs::read(&file)?)?;
-    let key = credentials["key"].as_str().context("the key is no text")?;
+    let key = credentials["key"]
+        .as_str()
+        .context("the key is not a string")?;
     let first = if key.starts_with('A') { "B" } else { "A" };
     credentials["key"] = json!(format!("{first}{}", &key[1..]));
     fs::write(&file, serde_json::to_vec(&credentials)?)?;
     Ok(())
 }
 
-/// Goal: accounts can be added, listed and removed, and only their owner can read the secrets. Method: check file modes,
-/// `list` before and after `remove`, and a message to the removed account.
+/// Accounts can be added, listed and removed, and files with secrets are readable only by their
+/// owner.
 #[tokio::test]
 async fn adds_lists_and_removes_accounts() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -287,7 +294,7 @@ async fn adds_lists_and_removes_accounts() -> Result<()> {
     let data = token.parent().context("no data directory")?;
     let mut files = vec![cli.credentials_file(ANN, "phone"), data.to_owned()];
     while let Some(file) = files.pop() {
-        // The store may have deleted a file meanwhile.
+        // The store may have deleted the file in the meantime.
         let Ok(metadata) = fs::metadata(&file) else {
             continue;
         };
@@ -306,7 +313,7 @@ async fn adds_lists_and_removes_accounts() -> Result<()> {
     for word in [ANN, BOB, "phone", "laptop"] {
         ensure!(listing.contains(word), "{word} is not in {listing}");
     }
-    // The user has two devices, and the command names none.
+    // The user has two devices, and the command specifies neither.
     let ambiguous = cli.run(&["send", "--as", ANN, "--to", BOB, "x"]).await?;
     ensure!(ambiguous.code != cli::OK, "{ambiguous:?}");
     let laptop = format!("{ANN}/laptop");
@@ -325,9 +332,11 @@ async fn adds_lists_and_removes_accounts() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: an interrupted `account add` leaves no device without credentials. Method: the node's answers are lost in transit.
-/// First the command is killed with -9 after the device was created, and the same command then completes the work. Then the
-/// connection breaks instead, and the command completes by itself on another connection.
+/// An interrupted `account add` never leaves a device without credentials.
+///
+/// A proxy drops the node's responses. First, the command is killed after the device was created,
+/// and rerunning it completes the work. Then the connection breaks instead, and the command
+/// completes on a new connection.
 #[tokio::test]
 async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -341,7 +350,7 @@ async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
     killed.kill().await?;
     ensure!(
         !cli.credentials_file(ANN, "phone").exists(),
-        "the command got an answer"
+        "the command received a response"
     );
     cli.run(&add).await?.expect(cli::OK)?;
 
@@ -354,17 +363,17 @@ async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
     for user in [ANN, BOB] {
         ensure!(
             device_count(&cluster, user).await? == 1,
-            "{user} has another device"
+            "{user} does not have exactly one device"
         );
         let send = ["send", "--as", user, "--to", user, "mine"];
         cli.run(&send).await?.expect(cli::OK)?;
         let remaining = fs::read_dir(cli.credentials().join(user))?.count();
-        ensure!(remaining == 1, "{remaining} files are left for {user}");
+        ensure!(remaining == 1, "{remaining} files remain for {user}");
     }
-    // A repeated command reports that the device exists, and changes nothing.
+    // Repeating the command reports that the device exists, and changes nothing.
     expect_one_error_line(&cli.run(&add).await?.expect(cli::USAGE)?)?;
 
-    // Removing again also succeeds. Then the name is free for a device with another key.
+    // Removal is idempotent. Afterwards, the name is free for a device with a different key.
     let remove = ["account", "remove", BOB, "--device", "phone"];
     let key = fs::read(cli.credentials_file(BOB, "phone"))?;
     for _ in 0..2 {
@@ -373,7 +382,7 @@ async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
     cli.run(&add).await?.expect(cli::OK)?;
     ensure!(
         fs::read(cli.credentials_file(BOB, "phone"))? != key,
-        "the removed device is back"
+        "the removed device's key was reused"
     );
     cluster.finish().await
 }
@@ -398,7 +407,8 @@ async fn wait_for_devices(cluster: &TestCluster, user: &str, expected: usize) ->
     .await
 }
 
-/// A relay that forwards requests to a node and drops its answers. After the cut, it forwards answers on new connections.
+/// A proxy that forwards requests to a node and drops the responses. After [`Self::disconnect`],
+/// new connections also receive responses.
 struct ResponseDroppingProxy {
     address: SocketAddr,
     disconnect: watch::Sender<bool>,
@@ -424,7 +434,7 @@ impl ResponseDroppingProxy {
         format!("http://{}", self.address)
     }
 
-    /// Breaks all connections.
+    /// Closes all open connections.
     fn disconnect(&self) {
         self.disconnect.send_replace(true);
     }
@@ -450,8 +460,9 @@ async fn forward(
     Ok(())
 }
 
-/// Goal: every line is one message, whatever it contains, and does not affect the others. Method: lines that are empty, end
-/// with a carriage return, are no UTF-8, are too long for the server and for the reader, and a last line without a line end.
+/// Every line is one message, regardless of its content, and does not affect other lines. Covers an
+/// empty line, a trailing carriage return, invalid UTF-8, lines too long for the server and for the
+/// reader, and a final line without a newline.
 #[tokio::test]
 async fn every_input_line_is_one_message() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -505,7 +516,7 @@ async fn every_input_line_is_one_message() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: `status --json` has the documented format. Method: check the fields that scripts read, on one node.
+/// `status --json` has the documented fields that scripts read.
 #[tokio::test]
 async fn status_json_has_the_documented_format() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -514,7 +525,7 @@ async fn status_json_has_the_documented_format() -> Result<()> {
         .expect(cli::OK)?;
     let output = cli.run(&["status", "--json"]).await?.expect(cli::OK)?;
     let status: Value =
-        serde_json::from_str(&output.stdout).context("standard output is no JSON object")?;
+        serde_json::from_str(&output.stdout).context("stdout is not a JSON object")?;
     ensure!(
         status["cluster_id"].is_string() && status["epoch"].is_u64(),
         "{status}"
@@ -547,7 +558,7 @@ async fn status_json_has_the_documented_format() -> Result<()> {
     let version = cli.run(&["--version"]).await?.expect(cli::OK)?.stdout;
     ensure!(version.starts_with("roost "), "{version}");
     for word in ["commit", "feature level", "wire format", "storage format"] {
-        ensure!(version.contains(word), "no {word} in {version}");
+        ensure!(version.contains(word), "{word} not found in {version}");
     }
     let completions = cli.run(&["completions", "bash"]).await?.expect(cli::OK)?;
     ensure!(completions.stdout.contains("complete "), "{completions:?}");

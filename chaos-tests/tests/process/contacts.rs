@@ -1,4 +1,4 @@
-//! People who find each other, and take back what they have said, on the command line.
+//! Contact discovery, and deleting and editing messages, through the CLI.
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli, Output};
@@ -10,7 +10,7 @@ async fn run(cli: &Cli, args: &[&str]) -> Result<Output> {
     cli.run(args).await?.expect(cli::OK)
 }
 
-/// Goal: Ann finds Bob by his number, as people write it, and not Carol, who does not want that.
+/// Ann finds Bob by a phone number in human-readable format, but not Carol, who has opted out.
 #[tokio::test]
 async fn contact_discovery_respects_privacy_settings() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -39,14 +39,15 @@ async fn contact_discovery_respects_privacy_settings() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: Bob, who was away, does not see what Ann has deleted or edited, in a group as well as alone.
+/// Bob, who was offline, does not see the text that Ann deleted or edited, in either a direct or a
+/// group chat.
 #[tokio::test]
 async fn deleted_and_edited_messages_are_redacted_before_delivery() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     run(&cli, &["account", "add", CAROL, "--device", "phone"]).await?;
     let create = ["group", "create", "--as", ANN, "Friends", BOB, CAROL];
     let group = run(&cli, &create).await?.stdout;
-    // The first two entries are notices about the group: Bob was added, and all members have joined.
+    // The first two entries are group notices: Bob was added, and all members have joined.
     for (to, entries) in [(BOB, 6), (group.trim(), 4)] {
         let send = async |args: &[&str]| {
             let args = [&["send", "--as", ANN, "--to", to, "--json"], args].concat();
@@ -64,7 +65,8 @@ async fn deleted_and_edited_messages_are_redacted_before_delivery() -> Result<()
             column(&received, "body") == ["", "", "", "Good morning"],
             "{received:?}"
         );
-        // The number by which others name the message: in a group not that of Bob's queue.
+        // The number by which others refer to the message. In a group, it differs from the seq in
+        // Bob's queue.
         let message_ref = received[0]
             .get("message_ref")
             .unwrap_or(&received[0]["seq"]);

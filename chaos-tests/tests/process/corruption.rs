@@ -1,4 +1,4 @@
-//! Damaged files: damage to synced data is rejected; a record that a crash tore is cut off.
+//! File corruption: corrupt synced data is rejected, and a record torn by a crash is truncated.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,14 +17,15 @@ use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const BODY_BYTES: usize = 4 << 10;
 const MESSAGES: usize = 30;
-const CORRUPTION_KEYWORD: &str = "damaged";
+const CORRUPTION_KEYWORD: &str = "corrupt";
 const SHARDS: u32 = 4;
 const META: u32 = u32::MAX;
-/// Memory is flushed to table files, and deleted messages are removed from them, within seconds.
+/// Settings that flush memtables to table files, and purge deleted messages from them, within
+/// seconds.
 const FAST_FLUSH_SETTINGS: &str = "[storage]\npurge_deadline_ms = 9000\n";
-/// A user who receives what other users send.
+/// A user who only receives messages.
 const READER: &str = "+15550004";
-/// Other users, who keep sending and receiving.
+/// Users who send and receive continuously.
 const BUSY_USERS: [&str; 3] = ["+15551001", "+15551002", "+15551003"];
 const LOAD: WorkloadConfig = WorkloadConfig {
     seed: 11,
@@ -41,7 +42,7 @@ struct Fixture {
     offline: Vec<Credentials>,
     bodies: Vec<Vec<u8>>,
     sent_per_user: usize,
-    /// The write-ahead log of each node, and the number of its bytes that are certainly synced.
+    /// Each node's write-ahead log, and the number of bytes in it that are known to be synced.
     synced: Vec<(PathBuf, u64)>,
 }
 
@@ -89,7 +90,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// Checks that every user receives every message.
+    /// Checks that every user receives every message, then finishes the test.
     async fn verify_and_finish(self) -> Result<()> {
         self.receive().await?;
         self.cluster.finish().await
@@ -111,7 +112,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// Users who must be served whatever happens to a node.
+    /// Returns a workload that must succeed regardless of what happens to a node.
     async fn load(&self) -> Result<impl Future<Output = Result<workload::Totals>> + use<>> {
         let mut participants = Vec::new();
         for user in BUSY_USERS {
@@ -121,34 +122,35 @@ impl Fixture {
         Ok(async move { workload::run(&history, &servers, &participants, LOAD).await })
     }
 
-    /// Flips a bit in the middle of the synced part of a dead node's write-ahead log, and returns its position.
+    /// Flips a bit in the middle of the synced part of a stopped node's write-ahead log. Returns
+    /// the file and the offset.
     fn flip_in_wal(&self, k: u16) -> Result<(PathBuf, u64)> {
         let (wal, synced) = self.synced[usize::from(k) - 1].clone();
         let middle = synced / 2;
-        let description = format!("one bit of {} flipped", wal.display());
+        let description = format!("flip one bit in {}", wal.display());
         self.cluster.record_fault(description);
         flip_bit(&wal, middle)?;
         Ok((wal, middle))
     }
 
-    /// Copies the data directory of a dead node.
+    /// Copies a stopped node's data directory.
     fn copy(&self, k: u16) -> Result<PathBuf> {
         let copy = self.cluster.directory().join(format!("copy-{k}"));
         copy_tree(&self.cluster.local.node(k).data_dir(), &copy)?;
         Ok(copy)
     }
 
-    /// Replaces a dead node's data directory with a copy.
+    /// Replaces a stopped node's data directory with a copy.
     fn roll_back(&self, k: u16, copy: &Path) -> Result<()> {
         self.cluster
-            .record_fault(format!("node {k} gets an old copy back"));
+            .record_fault(format!("roll back node {k} to an old copy"));
         let data_dir = self.cluster.local.node(k).data_dir();
         fs::remove_dir_all(&data_dir)?;
-        fs::rename(copy, &data_dir).context("cannot move the copy")
+        fs::rename(copy, &data_dir).context("failed to move the copy")
     }
 
-    /// Copies a node's data directory and starts the node again. Lets it run until the meta shard has recorded the start and
-    /// messages have been accepted.
+    /// Copies a node's data directory and restarts the node. Returns the copy once the meta shard
+    /// has recorded the start and more messages have been accepted.
     async fn copy_and_keep_running(&mut self, k: u16) -> Result<PathBuf> {
         self.cluster.kill(k).await?;
         let copy = self.copy(k)?;
@@ -156,7 +158,7 @@ impl Fixture {
         self.cluster.restart(k).await?;
         poll_until(
             STEP_TIMEOUT,
-            "the meta shard hears of the start",
+            "the meta shard to record the start",
             async || {
                 let log = self.cluster.log(k)?;
                 Ok(log[before..].contains("announced").then_some(()))
@@ -167,12 +169,12 @@ impl Fixture {
         Ok(copy)
     }
 
-    /// Starts a node that must reject to run and report the damage.
+    /// Starts a node that must exit with an error that reports the corruption.
     async fn expect_startup_failure(&mut self, k: u16) -> Result<()> {
         let before = self.cluster.log(k)?.len();
         let node = self.cluster.local.node_mut(k);
         node.start()?;
-        let status = with_timeout(STEP_TIMEOUT, "the end of the node", node.wait()).await??;
+        let status = with_timeout(STEP_TIMEOUT, "the node to exit", node.wait()).await??;
         let log = self.cluster.log(k)?.split_off(before);
         ensure!(
             !status.success() && log.contains(CORRUPTION_KEYWORD),
@@ -183,7 +185,7 @@ impl Fixture {
     }
 }
 
-/// All files of a directory with their bytes.
+/// Returns the contents of all files in a directory, by relative path.
 fn read_files(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     let name = |file: &Path| file.strip_prefix(directory).map(Path::to_owned);
     let files = list_files(directory)?.into_iter();
@@ -196,11 +198,14 @@ fn find_wal(data_dir: &Path) -> Result<PathBuf> {
     let logs = list_files(data_dir)?.into_iter();
     let logs = logs.filter(|file| file.extension().is_some_and(|ext| ext == "log"));
     let largest = logs.max_by_key(|file| fs::metadata(file).map_or(0, |file| file.len()));
-    largest.context("there is no write-ahead log")
+    largest.context("no write-ahead log found")
 }
 
-/// Waits until a running node has synced all of its write-ahead log, and returns its length. One tick needs only a majority:
-/// right afterwards the third node's log may end in unsynced data, where damage would count as a torn tail.
+/// Waits until a running node has synced its entire write-ahead log, and returns the log's path and
+/// length.
+///
+/// Accepting a message requires only a quorum, so right afterwards the third node's log may end in
+/// unsynced data, where corruption would count as a torn tail.
 async fn wait_for_wal_sync(data_dir: &Path) -> Result<(PathBuf, u64)> {
     const QUIET_PERIOD: Duration = Duration::from_millis(100);
     let inspect = || {
@@ -215,17 +220,16 @@ async fn wait_for_wal_sync(data_dir: &Path) -> Result<(PathBuf, u64)> {
         tokio::time::sleep(QUIET_PERIOD).await;
         let (wal, len, written, synced_at) = inspect()?;
         let is_quiet = before == (wal.clone(), len, written, synced_at);
-        // A log that has just replaced another is younger than the last sync, and has no data to sync.
+        // A newly rotated log is newer than the last sync, but has no data to sync.
         let is_synced = len == 0 || written <= synced_at;
         Ok((is_quiet && is_synced).then_some((wal, len)))
     })
     .await
 }
 
-/// Goal: a single node cannot be rebuilt from others, so damage to the synced part of its write-ahead log is rejected. It is
-/// neither taken for a torn tail nor cleaned up. Method: flip one bit in the middle of the log of a dead single-node
-/// cluster. The node rejects to start and says why, also at a second start. After the bit is flipped back the node starts,
-/// so the rejection has changed no data.
+/// A single node cannot be rebuilt from peers, so corruption in the synced part of its write-ahead
+/// log makes every start fail with a clear error. It is neither mistaken for a torn tail nor
+/// cleaned up: the node starts once the bit is flipped back.
 #[tokio::test]
 async fn single_node_fails_to_start_with_corrupt_wal() -> Result<()> {
     const VICTIM: u16 = 1;
@@ -240,8 +244,8 @@ async fn single_node_fails_to_start_with_corrupt_wal() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// Goal: damage to the synced part of the write-ahead log is never taken for a torn tail, and the node rebuilds itself with
-/// new replica ids. Method: see [`rebuild`]; one bit in the middle of the log of a dead node.
+/// Corruption in the synced part of the write-ahead log is never mistaken for a torn tail, and the
+/// node is rebuilt with new replica IDs. See [`check_rebuild`].
 #[tokio::test]
 async fn corrupt_wal_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
@@ -251,15 +255,15 @@ async fn corrupt_wal_triggers_rebuild() -> Result<()> {
     .await
 }
 
-/// Goal: synced bytes that are missing at the end of the write-ahead log count as damage. Method: see [`rebuild`]; the last
-/// synced bytes of the log of a dead node are cut off, with everything after them.
+/// Synced bytes missing from the end of the write-ahead log count as corruption. See
+/// [`check_rebuild`].
 #[tokio::test]
 async fn truncated_synced_wal_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
         fixture.cluster.kill(victim).await?;
         let (wal, synced) = &fixture.synced[usize::from(victim) - 1];
         let file = File::options().write(true).open(wal)?;
-        let description = format!("the end of {} truncated", wal.display());
+        let description = format!("truncate {}", wal.display());
         fixture.cluster.record_fault(description);
         file.set_len(synced - 5)?;
         Ok(())
@@ -267,22 +271,21 @@ async fn truncated_synced_wal_triggers_rebuild() -> Result<()> {
     .await
 }
 
-/// Goal: a node that has lost its store but not its identity never takes the place of its former replicas. Method: see
-/// [`rebuild`]; the store of a dead node is removed.
+/// A node that has lost its store but not its identity never acts as its former replicas. See
+/// [`check_rebuild`].
 #[tokio::test]
 async fn lost_store_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
         fixture.cluster.kill(victim).await?;
-        fixture.cluster.record_fault("its store is removed");
+        fixture.cluster.record_fault("remove the store");
         let data_dir = fixture.cluster.local.node(victim).data_dir();
-        fs::remove_dir_all(data_dir.join("store")).context("cannot remove the store")
+        fs::remove_dir_all(data_dir.join("store")).context("failed to remove the store")
     })
     .await
 }
 
-/// Goal: a node with an old copy of its data directory, such as a virtual machine that was rolled back, has forgotten votes
-/// and messages. The other nodes reject it, and it is rebuilt. Method: see [`rebuild`]; a dead node's directory is copied,
-/// the node runs on for some messages, dies, and gets the copy.
+/// A node with an old copy of its data directory, such as a rolled-back virtual machine, has lost
+/// votes and messages. The other nodes reject it, and it is rebuilt. See [`check_rebuild`].
 #[tokio::test]
 async fn rolled_back_data_directory_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
@@ -294,8 +297,8 @@ async fn rolled_back_data_directory_triggers_rebuild() -> Result<()> {
     .await
 }
 
-/// Goal: the same when no process remembers the node, because the meta shard has recorded how far the store was at the
-/// node's last start. Method: the same, but all nodes are killed before the copy is put back.
+/// A rollback is also detected when no running process remembers the node, because the meta shard
+/// has recorded the store's sync count at the node's last start.
 #[tokio::test]
 async fn rollback_is_detected_after_all_nodes_restart() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
@@ -311,8 +314,8 @@ async fn rollback_is_detected_after_all_nodes_restart() -> Result<()> {
     .await
 }
 
-/// Goal: when all nodes are rolled back to the same moment, no node has forgotten more than the others, and the cluster
-/// serves. Method: the directories of all dead nodes are copied. All nodes run on for a while, die, and get the copies.
+/// If all nodes are rolled back to the same point, no node has lost more than the others, and the
+/// cluster keeps serving.
 #[tokio::test]
 async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
     let mut fixture = Fixture::start().await?;
@@ -320,7 +323,7 @@ async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
     let copies: Vec<_> = (1..=3).map(|k| fixture.copy(k)).collect::<Result<_>>()?;
     fixture.cluster.local.start_all()?;
     fixture.cluster.local.wait_ready().await?;
-    // Messages that are rolled back must not be in the history: the checker would report them as lost.
+    // Keep rolled-back messages out of the history, or the checker would report them as lost.
     let account = fixture.cluster.admin()?;
     let key = Credentials::generate_key();
     account.add_device(READER, "phone", key).await?;
@@ -334,9 +337,11 @@ async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// Goal: damage that a compaction finds, and that belongs to no single replica, ends the node, which then rebuilds itself.
-/// Method: see [`rebuild`]; flipped bits in a dead node's table file, in rows that are not read. The node runs until a
-/// compaction reads them, because another user's rows in the file are acknowledged.
+/// Corruption that a compaction finds belongs to no single replica, so the node exits and is then
+/// rebuilt. See [`check_rebuild`].
+///
+/// Bits are flipped in table file rows that nothing reads. Acknowledging another user's rows in the
+/// same file triggers the compaction.
 #[tokio::test]
 async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
     let setup = Setup::nodes(3).toml(FAST_FLUSH_SETTINGS);
@@ -361,9 +366,7 @@ async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
         .await?;
         fixture.cluster.kill(victim).await?;
         let (rows, _) = marks.find(&data_dir)?;
-        fixture
-            .cluster
-            .record_fault("bits of its table files flipped");
+        fixture.cluster.record_fault("flip bits in table files");
         for row in rows.iter().filter(|piece| is_state_table(&piece.file)) {
             flip_bit(&row.file, row.offset)?;
         }
@@ -382,9 +385,9 @@ async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
     .await
 }
 
-/// Goal: when every store is damaged at once, no node can be rebuilt. No node serves, each says what to do, and no data is
-/// deleted. After the repair everything is there. Method: flip one bit in the log of every dead node. All nodes start,
-/// twice, and every store that was set aside stays the same, byte for byte. Then follow the steps in docs/RUNBOOK.md.
+/// If every store is corrupt at the same time, no node can be rebuilt. No node serves, each reports
+/// what to do, and no data is deleted: the quarantined stores are byte-for-byte identical after two
+/// starts. The repair in docs/RUNBOOK.md then recovers everything.
 #[tokio::test]
 async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
     let mut fixture = Fixture::start().await?;
@@ -403,7 +406,7 @@ async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
         for k in 1..=3 {
             poll_until(
                 STEP_TIMEOUT,
-                "the words of a node without a cluster",
+                "the readiness message of a node without a cluster",
                 async || {
                     let response = fixture.cluster.local.node(k).get("/readyz").await;
                     let has_advice =
@@ -433,8 +436,8 @@ async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// Goal: a node that has lost its whole data directory is a new node, and takes no other node's place. Method: a dead node's
-/// directory is removed. The node starts, is not ready, and says why, while the others serve.
+/// A node that has lost its entire data directory is a new node, and replaces no other node. It
+/// starts and reports why it is not ready, while the other nodes keep serving.
 #[tokio::test]
 async fn wiped_node_is_treated_as_new() -> Result<()> {
     const VICTIM: u16 = 2;
@@ -442,18 +445,24 @@ async fn wiped_node_is_treated_as_new() -> Result<()> {
     fixture.cluster.kill(VICTIM).await?;
     fs::remove_dir_all(fixture.cluster.local.node(VICTIM).data_dir())?;
     fixture.cluster.local.node_mut(VICTIM).start()?;
-    poll_until(STEP_TIMEOUT, "the words of a new node", async || {
-        let response = fixture.cluster.local.node(VICTIM).get("/readyz").await;
-        let is_waiting = response.is_ok_and(|a| a.status == 503 && a.body.contains("another disk"));
-        Ok(is_waiting.then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the readiness message of a new node",
+        async || {
+            let response = fixture.cluster.local.node(VICTIM).get("/readyz").await;
+            let is_waiting =
+                response.is_ok_and(|a| a.status == 503 && a.body.contains("another disk"));
+            Ok(is_waiting.then_some(()))
+        },
+    )
     .await?;
     fixture.send("without it").await?;
     fixture.verify_and_finish().await
 }
 
-/// Damages a node while users are served, and starts it. Waits until every shard has a voting replica there with a new id,
-/// and the old store is removed. Then every user must receive every message.
+/// Corrupts a node under load and restarts it. Waits until it has a voting replica with a new ID
+/// for every shard and has removed the old store, then checks that every user receives every
+/// message.
 async fn check_rebuild(
     mut fixture: Fixture,
     corrupt: impl AsyncFnOnce(&mut Fixture, u16) -> Result<()>,
@@ -472,7 +481,7 @@ async fn check_rebuild(
         fixture.send("without it").await?;
         fixture.cluster.restart(VICTIM).await?;
         for (shard, old) in before {
-            poll_until(STEP_TIMEOUT, "a new replica that votes", async || {
+            poll_until(STEP_TIMEOUT, "a new voting replica", async || {
                 let (new, all_are_voters) = replica_status(&fixture.cluster, shard, VICTIM).await?;
                 Ok((all_are_voters && new != old).then_some(()))
             })
@@ -485,13 +494,15 @@ async fn check_rebuild(
             .node(VICTIM)
             .data_dir()
             .join("store.damaged");
-        poll_until(STEP_TIMEOUT, "the end of the store set aside", async || {
-            Ok((!quarantined.exists()).then_some(()))
-        })
+        poll_until(
+            STEP_TIMEOUT,
+            "removal of the quarantined store",
+            async || Ok((!quarantined.exists()).then_some(())),
+        )
         .await?;
         let log = fixture.cluster.log(VICTIM)?;
         ensure!(
-            log.contains("the store is lost; the node is rebuilt"),
+            log.contains("the store is lost; rebuilding the node"),
             "{log}"
         );
         fixture.send("with it again").await?;
@@ -499,24 +510,24 @@ async fn check_rebuild(
         Ok(fixture)
     };
     let (total, fixture) = futures::try_join!(load, work)?;
-    println!("beside it: {total:?}");
+    println!("concurrent load: {total:?}");
     fixture.cluster.finish().await
 }
 
-/// Goal: an unsynced record that a crash tore is cut off, and no message is lost. Method: kill -9 of every node, then append
-/// the beginning of a record to the log of each. All nodes start, and everything is there.
+/// An unsynced record torn by a crash is truncated without losing messages. Kills all nodes, and
+/// appends a partial record to each log.
 #[tokio::test]
 async fn torn_unsynced_record_is_truncated() -> Result<()> {
     let mut fixture = Fixture::start().await?;
     fixture
         .cluster
-        .record_fault("kill -9 of all, and torn records");
+        .record_fault("kill -9 of all nodes, with torn records");
     fixture.cluster.local.kill_all().await?;
     for node in fixture.cluster.local.nodes() {
         let mut wal = File::options()
             .append(true)
             .open(find_wal(&node.data_dir())?)?;
-        // A checksum, a length that exceeds the remaining data, and the type of a whole record.
+        // A checksum, a length that exceeds the remaining data, and the type for a full record.
         wal.write_all(&[1, 2, 3, 4, 0xe8, 0x03, 1])?;
         wal.write_all(&[5; 100])?;
     }
@@ -526,32 +537,31 @@ async fn torn_unsynced_record_is_truncated() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// Goal: a damaged row of a table file is never served and never lost. The replica that reads it stops, logs the damage, and
-/// is replaced by a new one, while all users are served. Method: see [`renewal`], at the running leader, which reads the
-/// rows to deliver them.
+/// A corrupt row in a table file is never served and never lost. The leader, which reads the row to
+/// deliver it, stops, logs the corruption, and is replaced by a new replica while all users are
+/// served. See [`check_replica_replacement`].
 #[tokio::test]
 async fn corrupt_row_on_leader_triggers_replica_replacement() -> Result<()> {
     check_replica_replacement(true).await
 }
 
-/// Goal: the same for a replica that delivers no messages. Method: see [`renewal`], at a running follower, which reads the
-/// rows when it applies their acknowledgement.
+/// The same for a follower, which reads the rows when it applies their acknowledgment.
 #[tokio::test]
 async fn corrupt_row_on_follower_triggers_replica_replacement() -> Result<()> {
     check_replica_replacement(false).await
 }
 
-/// All nodes are killed and started, which moves the queue of an offline user into table files. While others send and
-/// receive, one bit in each piece of each queued row is flipped on one running node, and the user listens. The leader reads
-/// the rows to deliver them, and all replicas read them to apply their acknowledgement.
+/// Restarts all nodes, which flushes an offline user's queue to table files. Under load, flips one
+/// bit in each piece of each queued row on one running node, and then lets the user listen. The
+/// leader reads the rows to deliver them, and all replicas read them to apply the acknowledgment.
 async fn check_replica_replacement(at_leader: bool) -> Result<()> {
     let mut fixture = Fixture::start_for(&[BOB]).await?;
     let marks = BodyMarkers::new(&fixture.bodies);
-    // Followers apply entries late. Applied rows are synced with later log entries, so that a restarted node need not apply
-    // them again.
+    // Followers defer applying entries. Applied rows are synced along with later log entries, so a
+    // restarted node need not reapply them.
     poll_until(
         STEP_TIMEOUT,
-        "every node has applied everything",
+        "every node to apply all entries",
         async || {
             let mut pending = 0.0;
             for node in 1..=3 {
@@ -586,23 +596,26 @@ async fn check_replica_replacement(at_leader: bool) -> Result<()> {
             Ok((!rows.is_empty()).then_some(rows))
         });
         let rows: Vec<Piece> = rows.await?;
-        let name = format!("node {victim}: a bit in each of {} places", rows.len());
+        let name = format!(
+            "node {victim}: flip a bit at each of {} offsets",
+            rows.len()
+        );
         fixture.cluster.record_fault(name);
         for row in &rows {
             flip_bit(&row.file, row.offset)?;
         }
         fixture.receive().await?;
-        let new = poll_until(STEP_TIMEOUT, "a new replica that votes", async || {
+        let new = poll_until(STEP_TIMEOUT, "a new voting replica", async || {
             let (new, all_are_voters) = replica_status(&fixture.cluster, shard, victim).await?;
             Ok((all_are_voters && new != old).then_some(new))
         });
         println!(
-            "node {victim}: replica {old} of shard {shard} became {}",
+            "node {victim}: replica {old} of shard {shard} was replaced by {}",
             new.await?
         );
         let log = fixture.cluster.log(victim)?;
-        ensure!(log.contains("a replica is damaged; it stops"), "{log}");
-        poll_until(STEP_TIMEOUT, "nothing damaged is left", async || {
+        ensure!(log.contains("replica is corrupt; stopping it"), "{log}");
+        poll_until(STEP_TIMEOUT, "no corrupt replica to remain", async || {
             let pending = fixture
                 .cluster
                 .metric(victim, "roost_replica_corrupt_replicas");
@@ -611,18 +624,19 @@ async fn check_replica_replacement(at_leader: bool) -> Result<()> {
         .await
     };
     let (total, ()) = futures::try_join!(load, corrupt)?;
-    println!("beside it: {total:?}");
+    println!("concurrent load: {total:?}");
     fixture.cluster.finish().await
 }
 
-/// Whether this is a table file with applied state, by the column family in its properties.
+/// Whether `file` is a table file of the state column family, according to its properties.
 fn is_state_table(file: &Path) -> bool {
     const NAME: &[u8] = b"namestate";
     let is_table = file.extension().is_some_and(|ext| ext == "sst");
     is_table && fs::read(file).is_ok_and(|bytes| bytes.windows(NAME.len()).any(|at| at == NAME))
 }
 
-/// The id of a node's replica of a shard, and whether all replicas of the shard vote.
+/// Returns the ID of node `k`'s replica of a shard, and whether all replicas of the shard are
+/// voters.
 async fn replica_status(cluster: &TestCluster, shard: u32, k: u16) -> Result<(u64, bool)> {
     let status = cluster.admin()?.status().await?;
     let name = cluster.local.node(k).name();

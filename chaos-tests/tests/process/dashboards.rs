@@ -1,4 +1,4 @@
-//! Checks the shipped files for Prometheus and Grafana against a running cluster.
+//! Checks the bundled Prometheus rules and Grafana dashboards against a running cluster.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,9 +19,9 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 const RULES: &str = "dashboards/rules/roost.yaml";
 const TESTS: &str = "dashboards/rules/roost.test.yaml";
 const RUNBOOK: &str = "docs/RUNBOOK.md";
-/// The dashboard whose panels show one section of the runbook each.
+/// Name of the dashboard that has one panel per runbook section.
 const RUNBOOK_DASHBOARD: &str = "runbook";
-/// Number of messages, so that the rates in the panels have data.
+/// Number of messages to send so that the rate panels have data.
 const MESSAGES: usize = 50;
 
 fn project_path(path: &str) -> PathBuf {
@@ -29,10 +29,10 @@ fn project_path(path: &str) -> PathBuf {
 }
 
 fn read_file(path: &str) -> Result<String> {
-    fs::read_to_string(project_path(path)).with_context(|| format!("reading {path}"))
+    fs::read_to_string(project_path(path)).with_context(|| format!("failed to read {path}"))
 }
 
-/// The dashboards, by name.
+/// Loads all dashboards with their names.
 fn load_dashboards() -> Result<Vec<(String, Value)>> {
     let files = fs::read_dir(project_path("dashboards/grafana"))?;
     let mut dashboards = Vec::new();
@@ -44,7 +44,7 @@ fn load_dashboards() -> Result<Vec<(String, Value)>> {
             serde_json::from_str(&fs::read_to_string(&path)?)?,
         ));
     }
-    ensure!(dashboards.len() > 1, "there are no dashboards");
+    ensure!(dashboards.len() > 1, "no dashboards found");
     Ok(dashboards)
 }
 
@@ -52,7 +52,7 @@ fn panels(dashboard: &Value) -> impl Iterator<Item = &Value> {
     dashboard["panels"].as_array().into_iter().flatten()
 }
 
-/// The sections of the runbook: one per alert, and others.
+/// Splits the runbook into titles and bodies. There is one section per alert, plus some others.
 fn sections(runbook: &str) -> Vec<(&str, &str)> {
     let sections = runbook.split("\n## ").skip(1);
     sections
@@ -67,8 +67,8 @@ fn alerts(rules: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Goal: every alert says what to do. Method: each alert links to its section of the runbook, and the dashboard that Grafana
-/// links to has the same sections.
+/// Every alert links to its runbook section, and the dashboard that Grafana links to has the same
+/// sections.
 #[test]
 fn every_alert_has_a_runbook_section() -> Result<()> {
     let (rules, runbook) = (read_file(RULES)?, read_file(RUNBOOK)?);
@@ -88,7 +88,7 @@ fn every_alert_has_a_runbook_section() -> Result<()> {
     let actual = dashboards
         .iter()
         .find(|(name, _)| name == RUNBOOK_DASHBOARD);
-    let (_, actual) = actual.context("there is no dashboard for the runbook")?;
+    let (_, actual) = actual.context("no runbook dashboard found")?;
     let actual: Vec<(&str, &str)> = panels(actual)
         .filter_map(|panel| {
             Some((
@@ -111,19 +111,19 @@ fn every_alert_has_a_runbook_section() -> Result<()> {
     }
     assert_eq!(
         actual, expected,
-        "the panels' texts are written anew: commit them. A new section needs a new panel"
+        "the panel texts were regenerated; commit them, and add a panel for any new section"
     );
     Ok(())
 }
 
-/// Goal: each alert fires at the right time, and only then. Method: Prometheus' own tool runs the rules against the test
-/// series beside them.
+/// Each alert fires when it should, and only then, according to `promtool` and the test series next
+/// to the rules.
 #[tokio::test]
 async fn alert_rules_pass_promtool_tests() -> Result<()> {
     let mut test = Command::new("promtool");
     test.args(["test", "rules"]).arg(project_path(TESTS));
     test.kill_on_drop(true);
-    let output = with_timeout(STEP_TIMEOUT, "the rules' tests", test.output()).await??;
+    let output = with_timeout(STEP_TIMEOUT, "the rule tests", test.output()).await??;
     let stdout = String::from_utf8_lossy(&output.stdout);
     ensure!(
         output.status.success(),
@@ -140,8 +140,8 @@ async fn alert_rules_pass_promtool_tests() -> Result<()> {
     Ok(())
 }
 
-/// Goal: every panel has data, and every metric in a rule exists. Method: a real Prometheus scrapes three nodes under a
-/// light load of every kind that the panels show, and answers every query.
+/// Every panel has data, and every metric used in a rule exists. A real Prometheus scrapes three
+/// nodes under a light load that covers all panels, and evaluates every query.
 #[tokio::test]
 async fn every_query_returns_data() -> Result<()> {
     let cluster =
@@ -181,7 +181,8 @@ async fn every_query_returns_data() -> Result<()> {
     cluster.finish().await
 }
 
-/// Names of metrics in the rules' expressions. Recorded series are included, because Prometheus runs the rules.
+/// Returns the metric names in the rules' expressions. Includes recorded series, because Prometheus
+/// evaluates the rules.
 fn metric_names(rules: &str) -> BTreeSet<String> {
     let expressions = rules.lines().filter(|line| {
         let line = line.trim();
@@ -197,7 +198,8 @@ fn metric_names(rules: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Creates traffic: messages that are delivered and read, one that is rejected, and a session that ends.
+/// Generates traffic: messages that are delivered and read, a rejected message, and a session that
+/// closes.
 async fn generate_load(cluster: &TestCluster) -> Result<()> {
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
@@ -267,15 +269,18 @@ impl Prometheus {
             .stderr(fs::File::create(directory.join("log"))?)
             .kill_on_drop(true)
             .spawn()
-            .context("cannot start prometheus")?;
+            .context("failed to start prometheus")?;
         Ok(Self {
             url: format!("http://{address}"),
-            instance: targets.into_iter().next().context("there are no nodes")?,
+            instance: targets
+                .into_iter()
+                .next()
+                .context("the cluster has no nodes")?,
             _process: process,
         })
     }
 
-    /// A panel's query, with values for Grafana's variables.
+    /// Substitutes values for the Grafana variables in a panel's query.
     fn interpolate(&self, query: &str) -> String {
         [
             ("$__rate_interval", "20s"),
@@ -290,7 +295,8 @@ impl Prometheus {
         })
     }
 
-    /// The series that a query returns, one per line. Empty while Prometheus is starting.
+    /// Returns the series that a query matches, one per line. The result is empty while Prometheus
+    /// is starting.
     async fn query(&self, query: &str) -> Result<String> {
         let mut command = Command::new("promtool");
         command
@@ -298,7 +304,7 @@ impl Prometheus {
             .kill_on_drop(true);
         let response = with_timeout(
             Duration::from_secs(10),
-            "an answer from Prometheus",
+            "a response from Prometheus",
             command.output(),
         )
         .await??;

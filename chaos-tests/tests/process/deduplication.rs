@@ -1,4 +1,4 @@
-//! One message id that is sent repeatedly.
+//! Deduplication of a message ID that is sent repeatedly.
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
@@ -7,8 +7,8 @@ use roost_client::SendResult;
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Sends the id `once` several times, each after the answer to the previous one. Otherwise the client library would hold the
-/// second send back until the first is answered.
+/// Sends the ID `once` several times, waiting for each response. Otherwise, the client library
+/// would hold back the second send until the first completes.
 async fn send_repeatedly(client: &RecordingClient, times: usize) -> Result<Vec<SendResult>> {
     let mut responses = Vec::new();
     for _ in 0..times {
@@ -18,9 +18,10 @@ async fn send_repeatedly(client: &RecordingClient, times: usize) -> Result<Vec<S
     Ok(responses)
 }
 
-/// Goal: one id gives one entry and one answer. Method: 100 sends over two connections through different nodes, with one in
-/// flight on each, and a kill of the recipient's leader during the last fifty. Then one more message, which must be entry
-/// number two.
+/// One ID produces one entry and always the same response.
+///
+/// Sends it 100 times over two connections to different nodes, with one send in flight on each, and
+/// kills the recipient's leader during the last fifty. The next message must be the second entry.
 #[tokio::test]
 async fn hundred_sends_of_one_id_create_one_entry() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;

@@ -1,4 +1,4 @@
-//! Deletion on delivery: a message that every device has received is in no file any more.
+//! Deletion on delivery: once every device has received a message, it is purged from all files.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,19 +14,22 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const MESSAGES: usize = 20;
 const BODY_BYTES: usize = 8 << 10;
-/// Value of `storage.purge_deadline_ms` in this test. Logs are purged after a third of it, and deleted rows every sixth.
+/// Value of `storage.purge_deadline_ms` in this test. Logs are purged after a third of it, and
+/// deleted rows every sixth of it.
 const PURGE_DEADLINE: Duration = Duration::from_secs(9);
-/// Pause between two searches through all files.
+/// Interval between scans of all files.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
-/// The node that gets the bodies in a snapshot.
+/// The node that receives the bodies in a snapshot.
 const OFFLINE_NODE: u16 = 3;
 /// Number of compactions that must run while a device is offline.
 const PURGES_MIN: f64 = 3.0;
 
-/// Goal: an entry stays until both devices of its user have acknowledged it. After that, its body disappears from all files
-/// of all nodes within the bound. Method: search all files (write-ahead log, tables, node logs) for bodies of random bytes.
-/// They are found before the last acknowledgement, also after several compactions, and not after it. One node is down until
-/// the others' logs hold none of the bodies, so that it gets them in a snapshot.
+/// An entry is retained until both of its user's devices have acknowledged it. Its body is then
+/// purged from all files on all nodes within the deadline.
+///
+/// Scans the write-ahead logs, tables and node logs for random bodies. They must be present before
+/// the last ack, even after several compactions, and absent after it. One node stays down until the
+/// other nodes' logs no longer hold the bodies, so it receives them in a snapshot.
 #[tokio::test]
 async fn bodies_are_purged_once_every_device_has_acked() -> Result<()> {
     let toml = format!(
@@ -62,7 +65,7 @@ async fn bodies_are_purged_once_every_device_has_acked() -> Result<()> {
         let (_, found) = marks.find(&node.data_dir())?;
         ensure!(
             found.len() == MESSAGES,
-            "only {} of {MESSAGES} bodies are found in the files of {}, so the search proves nothing",
+            "found only {} of {MESSAGES} bodies in the files of {}, so the scan proves nothing",
             found.len(),
             node.name()
         );
@@ -76,14 +79,16 @@ async fn bodies_are_purged_once_every_device_has_acked() -> Result<()> {
     cluster.finish().await
 }
 
-/// Starts the node once only the queues of the others hold the bodies, so that it gets them in a snapshot.
+/// Starts the offline node once the other nodes hold the bodies only in their queues, so that it
+/// receives them in a snapshot.
 async fn rejoin_via_snapshot(cluster: &mut TestCluster, marks: &BodyMarkers) -> Result<()> {
     let others = || (1..=3).filter(|k| *k != OFFLINE_NODE);
     let log_bytes = async |k| {
         let bytes = cluster.metric(k, "roost_raft_log_bytes").await?;
         anyhow::Ok(bytes.unwrap_or_default())
     };
-    // The logs come first: for a moment the files may have each body once because only the log is written.
+    // Check the logs first: the files may briefly hold each body once just because only the log has
+    // been written.
     for k in others() {
         poll_until(STEP_TIMEOUT, "bodies in the log", async || {
             Ok((log_bytes(k).await? >= (MESSAGES * BODY_BYTES) as f64).then_some(()))
@@ -116,7 +121,8 @@ async fn rejoin_via_snapshot(cluster: &mut TestCluster, marks: &BodyMarkers) -> 
     Ok(())
 }
 
-/// Waits until no file contains a piece of a body. A search that begins after the bound must find none.
+/// Waits until no file contains a piece of a body. A scan that starts after the deadline must find
+/// none.
 async fn wait_for_purge(marks: &BodyMarkers, files: &Path, acknowledged: Instant) -> Result<()> {
     loop {
         let elapsed = acknowledged.elapsed();
@@ -124,7 +130,7 @@ async fn wait_for_purge(marks: &BodyMarkers, files: &Path, acknowledged: Instant
         let Some(first) = matches.first() else { break };
         ensure!(
             elapsed < PURGE_DEADLINE,
-            "bodies are still in {} places {elapsed:?} after the last acknowledgement, one of them at {} of {}",
+            "bodies remain in {} locations {elapsed:?} after the last ack, including offset {} of {}",
             matches.len(),
             first.offset,
             first.file.display()
@@ -132,20 +138,16 @@ async fn wait_for_purge(marks: &BodyMarkers, files: &Path, acknowledged: Instant
         sleep(SCAN_INTERVAL).await;
     }
     println!(
-        "gone from every file {:?} after the last acknowledgement, with a bound of {PURGE_DEADLINE:?}",
+        "purged from every file {:?} after the last ack; the deadline is {PURGE_DEADLINE:?}",
         acknowledged.elapsed()
     );
-    // Data that moved from one file to another during the search is found by the next search.
+    // Scan again to catch data that moved between files during the previous scan.
     let (matches, _) = marks.find(files)?;
-    ensure!(
-        matches.is_empty(),
-        "bodies were found again: {:?}",
-        matches[0]
-    );
+    ensure!(matches.is_empty(), "bodies reappeared: {:?}", matches[0]);
     Ok(())
 }
 
-/// Receives and acknowledges everything. Returns the time of the commit.
+/// Receives and acknowledges all messages. Returns the time at which the ack was committed.
 async fn receive_and_ack(cluster: &TestCluster, device: &Credentials) -> Result<Instant> {
     let listener = RecordingClient::listen(&cluster.history, cluster.client_options(device), None)?;
     let deliveries = listener.receive(MESSAGES, STEP_TIMEOUT).await?;

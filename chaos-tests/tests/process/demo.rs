@@ -1,4 +1,4 @@
-//! The demo for newcomers.
+//! The introductory demo.
 
 use std::process::Stdio;
 
@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use crate::STEP_TIMEOUT;
 
-/// Goal: the demo runs to its end. Method: run the program of `cargo xtask demo`.
+/// The binary behind `cargo xtask demo` runs to completion.
 #[tokio::test]
 async fn demo_succeeds() -> Result<()> {
     let mut demo = Command::new(env!("CARGO_BIN_EXE_demo"));

@@ -1,4 +1,4 @@
-//! Tests of `roost dev`, the local cluster for development.
+//! `roost dev`, the local development cluster.
 
 use std::fs;
 use std::net::TcpListener;
@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Limit for the nodes to detect that their parent is dead.
+/// Time allowed for the nodes to detect that their parent process has died.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The command that runs a local cluster. Dropping its process ends it.
+/// Returns the command that runs a local cluster. The process is killed on drop.
 pub(crate) fn dev_command(data_dir: &Path, base_port: u16, extra_args: &[&str]) -> Result<Command> {
     let mut command = Command::new(binary()?);
     command
@@ -33,27 +33,32 @@ pub(crate) fn dev_command(data_dir: &Path, base_port: u16, extra_args: &[&str]) 
     Ok(command)
 }
 
-/// Standard output of a `dev`, behind its first line.
+/// The stdout of `roost dev` after its first line.
 pub(crate) type DevOutput = Lines<BufReader<ChildStdout>>;
 
 /// Starts `roost dev` and waits until it reports that its nodes are ready.
 pub(crate) async fn start(data_dir: &Path, base_port: u16, extra_args: &[&str]) -> Result<Child> {
     let (child, mut lines) = start_with_output(data_dir, base_port, extra_args).await?;
-    // The rest of the output is for people. A closed pipe must not stop the cluster.
+    // Drain the remaining human-readable output, so that a closed pipe does not stop the cluster.
     tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
     Ok(child)
 }
 
-/// The same for tests that read what `roost dev` prints later.
+/// Like [`start`], but also returns the remaining output.
 pub(crate) async fn start_with_output(
     data_dir: &Path,
     base_port: u16,
     extra_args: &[&str],
 ) -> Result<(Child, DevOutput)> {
     let mut child = dev_command(data_dir, base_port, extra_args)?.spawn()?;
-    let stdout = child.stdout.take().context("standard output is no pipe")?;
+    let stdout = child.stdout.take().context("stdout is not piped")?;
     let mut lines = BufReader::new(stdout).lines();
-    let line = with_timeout(STEP_TIMEOUT, "a first line of roost dev", lines.next_line()).await??;
+    let line = with_timeout(
+        STEP_TIMEOUT,
+        "the first line from roost dev",
+        lines.next_line(),
+    )
+    .await??;
     if line.as_deref().is_none_or(|line| !line.contains("ready")) {
         let stderr = child.wait_with_output().await?.stderr;
         anyhow::bail!("{line:?}: {}", String::from_utf8_lossy(&stderr));
@@ -61,7 +66,7 @@ pub(crate) async fn start_with_output(
     Ok((child, lines))
 }
 
-/// A command line for the nodes of a `dev`, with new accounts for Ann and Bob.
+/// Returns a CLI for the nodes of `roost dev`, after creating accounts for Ann and Bob.
 async fn cli_with_accounts(data_dir: &Path, base_port: u16, nodes: u16) -> Result<Cli> {
     let urls = |first: u16| -> Vec<String> {
         let ports = (1..=nodes).map(|k| first + k);
@@ -85,10 +90,12 @@ async fn expect_failure(mut command: Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// Goal: a newcomer's first steps work, and the cluster survives a crash of all processes. Method: start, add two accounts,
-/// send a message. A second `dev` on the same ports is rejected, and the error names a port. Kill -9 of `dev` alone also ends
-/// its nodes. A restart with another number of shards is rejected, and the next restart still has the message. A fresh
-/// cluster has no accounts, and a user with credentials of the old cluster is told to delete them.
+/// A new user's first steps work, and the cluster survives a crash of all processes.
+///
+/// A second `dev` on the same ports fails with an error that names a port. Killing only `dev` also
+/// stops its nodes. A restart with a different shard count is rejected, and the next restart still
+/// has the queued message. A fresh cluster has no accounts, and prompts the user to delete
+/// credentials from the old cluster.
 #[tokio::test]
 async fn dev_cluster_survives_a_crash_of_all_processes() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -111,7 +118,7 @@ async fn dev_cluster_survives_a_crash_of_all_processes() -> Result<()> {
     let mut ports = ports.map(|port| port.to_string());
     ensure!(
         ports.any(|port| stderr.contains(&port)),
-        "no port is named: {stderr}"
+        "the error names no port: {stderr}"
     );
 
     running.kill().await?;
@@ -141,7 +148,7 @@ async fn dev_cluster_survives_a_crash_of_all_processes() -> Result<()> {
     wait_for_nodes_to_exit(base_port).await
 }
 
-/// Standard error of a `dev`, where it reports on its nodes.
+/// The stderr of `roost dev`, where it reports on its nodes.
 struct DevStderr {
     lines: Lines<BufReader<ChildStderr>>,
     history: Vec<String>,
@@ -149,14 +156,14 @@ struct DevStderr {
 
 impl DevStderr {
     fn take_from(dev: &mut Child) -> Result<Self> {
-        let stderr = dev.stderr.take().context("standard error is no pipe")?;
+        let stderr = dev.stderr.take().context("stderr is not piped")?;
         Ok(Self {
             lines: BufReader::new(stderr).lines(),
             history: Vec::new(),
         })
     }
 
-    /// The next line that contains these words.
+    /// Returns the next line that contains `phrase`.
     async fn wait_for_line(&mut self, phrase: &str) -> Result<String> {
         let description = format!("{phrase:?} from roost dev");
         loop {
@@ -171,19 +178,20 @@ impl DevStderr {
     }
 }
 
-/// The process of node `k` of a `dev`: its child process with that node's config.
+/// Returns the PID of node `k`: the child of `dev` that uses this node's config file.
 fn node_pid(dev: &Child, k: u16) -> Result<Option<Pid>> {
-    let dev = dev.id().context("roost dev has ended")?.to_string();
+    let dev = dev.id().context("roost dev has exited")?.to_string();
     let config = format!("node-{k}.toml");
     for process in fs::read_dir("/proc")? {
         let directory = process?.path();
         let stat = fs::read_to_string(directory.join("stat"));
         let cmdline = fs::read(directory.join("cmdline"));
-        // This is no process, or it has ended meanwhile.
+        // The entry is not a process, or the process has exited in the meantime.
         let (Ok(stat), Ok(cmdline)) = (stat, cmdline) else {
             continue;
         };
-        // The fields are: process id, name in parentheses (may contain any character), state, parent.
+        // The fields are PID, name in parentheses (which may contain any character), state, and
+        // parent PID.
         let mut after_name = stat
             .rsplit(')')
             .next()
@@ -199,16 +207,15 @@ fn node_pid(dev: &Child, k: u16) -> Result<Option<Pid>> {
     Ok(None)
 }
 
-/// Kills the node with SIGKILL, and returns its process id.
+/// Kills the node with SIGKILL, and returns its PID.
 fn kill_node(dev: &Child, k: u16) -> Result<Pid> {
-    let process = node_pid(dev, k)?.with_context(|| format!("no process runs node {k}"))?;
+    let process = node_pid(dev, k)?.with_context(|| format!("no process is running node {k}"))?;
     kill_process(process, Signal::KILL)?;
     Ok(process)
 }
 
-/// Goal: with `--respawn` a dead node is reported and comes back with its data, each time, and Ctrl-C still ends all
-/// processes. Method: one node. Twice, a message to an offline user and kill -9 of the node. When `dev` reports the new
-/// node, another process must run it and have the message. Then SIGINT to `dev`.
+/// With `--respawn`, a dead node is reported and restarted with its data every time, and Ctrl-C
+/// still stops all processes.
 #[tokio::test]
 async fn respawn_restarts_a_dead_node() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -224,15 +231,18 @@ async fn respawn_restarts_a_dead_node() -> Result<()> {
         let killed = kill_node(&running, 1)?;
         let exit_line = stderr.wait_for_line("node-1 has ended").await?;
         ensure!(
-            exit_line.contains("signal: 9") && exit_line.contains("it will be started again"),
+            exit_line.contains("signal: 9") && exit_line.contains("it will be restarted"),
             "{exit_line}"
         );
-        stderr.wait_for_line("node-1 is started again").await?;
-        // A process that has just started has no arguments yet, so it cannot be recognized.
-        let pid = poll_until(STEP_TIMEOUT, "a process runs node 1", async || {
+        stderr.wait_for_line("node-1 was restarted").await?;
+        // A process that has just started has no arguments yet, so it cannot be identified.
+        let pid = poll_until(STEP_TIMEOUT, "a process running node 1", async || {
             node_pid(&running, 1)
         });
-        ensure!(pid.await? != killed, "the killed process still runs node 1");
+        ensure!(
+            pid.await? != killed,
+            "the killed process is still running node 1"
+        );
         let listen = ["listen", "--as", BOB, "--count", "1", "--json"];
         let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
         ensure!(received[0]["body"] == text, "{received:?}");
@@ -243,9 +253,8 @@ async fn respawn_restarts_a_dead_node() -> Result<()> {
     wait_for_nodes_to_exit(base_port).await
 }
 
-/// Goal: without `--respawn` a dead node is reported and stays dead, and the others continue. When no node is left, `dev`
-/// ends. Method: kill -9 of one of three nodes, a message through the others, then kill -9 of those. No node may be started
-/// again, and `dev` ends by itself with the documented exit code.
+/// Without `--respawn`, a dead node is reported and stays down while the others keep serving. When
+/// no node remains, `dev` exits with the documented code.
 #[tokio::test]
 async fn dead_node_stays_down_without_respawn() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -259,23 +268,23 @@ async fn dead_node_stays_down_without_respawn() -> Result<()> {
         let exit_line = stderr.wait_for_line(&format!("node-{k} has ended")).await?;
         ensure!(
             exit_line.contains("signal: 9")
-                && exit_line.contains("it is not started again (see --respawn)"),
+                && exit_line.contains("it will not be restarted (see --respawn)"),
             "{exit_line}"
         );
         if k == 2 {
             let send = ["send", "--as", ANN, "--to", BOB, "on", "--timeout", "60s"];
             cli.run(&send).await?.expect(cli::OK)?;
             let pid = node_pid(&running, k)?;
-            ensure!(pid.is_none(), "process {pid:?} runs node {k}");
+            ensure!(pid.is_none(), "process {pid:?} is running node {k}");
         }
     }
-    stderr.wait_for_line("no node is running any more").await?;
+    stderr.wait_for_line("all nodes have exited").await?;
     let status = with_timeout(STEP_TIMEOUT, "the end of roost dev", running.wait()).await??;
     ensure!(status.code() == Some(cli::INTERNAL), "{status}");
     let mut stderr = stderr.history.iter();
     ensure!(
-        !stderr.any(|line| line.contains("is started again")),
-        "a node was started again"
+        !stderr.any(|line| line.contains("was restarted")),
+        "a node was restarted"
     );
     wait_for_nodes_to_exit(base_port).await
 }
@@ -289,7 +298,7 @@ pub(crate) async fn wait_for_nodes_to_exit(base_port: u16) -> Result<()> {
             let is_overdue = Instant::now() >= deadline;
             ensure!(
                 !is_overdue,
-                "port {port} is still in use {ORPHAN_TIMEOUT:?} after the death of roost dev"
+                "port {port} is still in use {ORPHAN_TIMEOUT:?} after roost dev exited"
             );
             sleep(Duration::from_millis(50)).await;
         }

@@ -1,4 +1,4 @@
-//! Several devices of one user: an entry stays until each device has acknowledged it.
+//! Multiple devices per user: an entry is retained until every device has acknowledged it.
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
@@ -17,9 +17,9 @@ async fn receive_and_ack(cluster: &TestCluster, device: &Credentials, count: usi
     Ok(())
 }
 
-/// Goal: an offline device keeps its own entries in the queue, but delays no other device. The sender gets the second tick
-/// from the first device. A removed device keeps no entries, and a new device gets only later messages. Method: check the
-/// queue's length after each step.
+/// An offline device keeps its own entries in the queue, but does not delay other devices. The
+/// first device triggers the sender's delivery receipt. A removed device retains no entries, and a
+/// new device receives only later messages.
 #[tokio::test]
 async fn entries_are_retained_until_every_device_acks() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -73,9 +73,9 @@ async fn entries_are_retained_until_every_device_acks() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: what one device sends reaches the user's other device once and in order, although that device is away and the leader of
-/// their shard dies. The queue is then empty, although the sending device has acknowledged nothing. Method: the laptop comes back
-/// at another node than the killed one. Each copy must name the place that the sender was told.
+/// Messages sent from one device reach the user's other device once and in order, even though that
+/// device is offline and the shard leader dies. Each copy has the message ref that the sender
+/// received. The queue is then empty, although the sending device has acknowledged nothing.
 #[tokio::test]
 async fn sent_messages_reach_the_users_other_device() -> Result<()> {
     const MESSAGES: usize = 100;
@@ -102,9 +102,9 @@ async fn sent_messages_reach_the_users_other_device() -> Result<()> {
     let mut copies = Vec::new();
     let receive_copies = async {
         loop {
-            let incoming = listener.next().await.context("the client has ended")?;
+            let incoming = listener.next().await.context("the client has stopped")?;
             let Incoming::Copy(copy) = &incoming else {
-                anyhow::bail!("not a copy: {incoming:?}");
+                anyhow::bail!("expected a copy, got {incoming:?}");
             };
             ensure!(copy.envelope.to == BOB, "{copy:?}");
             copies.push((
@@ -123,9 +123,12 @@ async fn sent_messages_reach_the_users_other_device() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a stolen device that is removed is disconnected from every node, whatever its sessions do and whichever node leads.
-/// Method: it has a session at each node that only sends, and one that also watches. Once, the leader of its shard is killed
-/// after the removal. Every client must end for good, so that none of its messages is accepted any more.
+/// A removed device is disconnected from every node, regardless of the kind of session and of which
+/// node leads.
+///
+/// The device has a send-only session and a watching session on each node. In one round, its shard
+/// leader is killed after the removal. Every client must stop permanently, so that no more of its
+/// messages are accepted.
 #[tokio::test]
 async fn removed_device_is_disconnected_from_every_node() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
@@ -152,16 +155,12 @@ async fn removed_device_is_disconnected_from_every_node() -> Result<()> {
         cluster.remove_device(&stolen).await?;
         if leader_dies {
             cluster.kill(leader).await?;
-            // Each client of the device knows only one node.
+            // Each client is configured with only one node.
             sessions.retain(|(k, _)| *k != leader);
         }
         for (k, client) in &sessions {
-            let error = with_timeout(
-                STEP_TIMEOUT,
-                "the end of a session",
-                client.client().ended(),
-            )
-            .await?;
+            let error =
+                with_timeout(STEP_TIMEOUT, "a session to close", client.client().ended()).await?;
             let is_unauthenticated = matches!(error, roost_client::Error::Unauthenticated(_));
             ensure!(is_unauthenticated, "through node {k}: {error}");
         }

@@ -1,8 +1,8 @@
-//! Random sequences of backups, failed backups, damage, prunes, restores and recoveries, with
-//! messages, groups and files in between.
+//! Random sequences of backups, failed backups, corruption, prunes, restores and recoveries,
+//! interleaved with messages, groups and files.
 //!
-//! Two rules must hold throughout: the last good backup restores, and no message is reported as
-//! delivered without arriving. `PROPTEST_RNG_SEED` selects another sequence.
+//! Two invariants must hold throughout: the last good backup can be restored, and no message is
+//! reported as delivered unless it arrived. Set `PROPTEST_RNG_SEED` to select a different sequence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -49,7 +49,7 @@ struct Durable {
     files: Vec<File>,
 }
 
-/// The events that the devices have seen, each as a user and a text.
+/// Events that the devices have observed, each as a user and a message text.
 #[derive(Default)]
 struct Observations {
     arrived: Vec<(&'static str, String)>,
@@ -58,7 +58,7 @@ struct Observations {
 
 struct Repository {
     backups: Backups,
-    /// Every backup that was ever complete, by name.
+    /// Contents of every backup that ever completed, by name.
     contents: BTreeMap<String, Durable>,
     /// The newest backup that was intact at the last check.
     last_good: Option<String>,
@@ -68,11 +68,11 @@ struct Fixture {
     cluster: TestCluster,
     rng: StdRng,
     repositories: Vec<Repository>,
-    /// Ann writes to Bob and to a group, which Carol joins and leaves.
+    /// Ann sends to Bob and to a group, which Carol joins and leaves.
     ann: (Credentials, Arc<Client>),
     bob: Credentials,
     group: String,
-    /// While false, Bob's device reads nothing, so that messages wait on the server.
+    /// While false, Bob's device reads nothing, so messages stay queued on the server.
     is_reading: watch::Sender<bool>,
     observations: Arc<Mutex<Observations>>,
     durable: Durable,
@@ -222,7 +222,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Returns the text when it is accepted. A second tick is then recorded for these recipients.
+    /// Sends a message, and returns its text once accepted. A later delivery receipt is recorded
+    /// for `recipients`.
     async fn send(&mut self, to: String, recipients: &[&'static str]) -> Result<String> {
         self.sent += 1;
         let (client, text) = (Arc::clone(&self.ann.1), format!("{} to {to}", self.sent));
@@ -244,7 +245,7 @@ impl Fixture {
             if status.is_ok_and(|response| response.status == Status::Delivered) {
                 observations
                     .lock()
-                    .expect("no holder panics")
+                    .expect("lock is not poisoned")
                     .reported
                     .extend(receipts);
             }
@@ -261,12 +262,12 @@ impl Fixture {
         let newest = list_backups(backups).await?.pop().context("no backup")?;
         ensure!(
             is_intact(backups, &newest).await?,
-            "the new backup {newest} is damaged"
+            "the new backup {newest} is corrupt"
         );
         Ok(())
     }
 
-    /// Flips a bit of any object, or deletes it.
+    /// Flips a bit in a random object, or deletes the object.
     fn corrupt(&mut self, repository: &Path) -> Result<()> {
         let mut objects = test_cluster::list_files(repository)?;
         objects.sort();
@@ -283,7 +284,7 @@ impl Fixture {
     async fn restore(&mut self, index: usize) -> Result<()> {
         let repository = &self.repositories[index];
         let Some(name) = &repository.last_good else {
-            // Damage has hit the only backup.
+            // The only backup is corrupt.
             return self.backup(index).await;
         };
         restore(&mut self.cluster, &repository.backups, &["--backup", name]).await?;
@@ -328,7 +329,8 @@ impl Fixture {
         Ok(self.cluster.local.node_mut(1).wait_ready().await?)
     }
 
-    /// Only damage may take the last good backup away without a newer one.
+    /// Checks that the last good backup disappears only through corruption, or because a newer one
+    /// replaces it.
     async fn check_repository(&mut self, index: usize, is_corrupted: bool) -> Result<()> {
         let repository = &mut self.repositories[index];
         let before = repository.last_good.take();
@@ -341,12 +343,13 @@ impl Fixture {
         }
         ensure!(
             is_corrupted || repository.last_good >= before,
-            "the last good backup {before:?} is gone"
+            "the last good backup {before:?} is missing"
         );
         Ok(())
     }
 
-    /// New messages reach Bob and every listed member, and so does all that the cluster must have.
+    /// Checks that new messages reach Bob and every listed member, and that all durable data is
+    /// delivered.
     async fn check_delivery(&mut self) -> Result<()> {
         self.is_reading.send_replace(true);
         let group = account(&self.cluster, &self.ann.0)?
@@ -359,10 +362,7 @@ impl Fixture {
                 .any(|it| it.user == *user && !it.is_invited)
         };
         let members: Vec<_> = [BOB, CAROL].into_iter().filter(is_member).collect();
-        ensure!(
-            members.contains(&BOB),
-            "Bob has been dropped from the group"
-        );
+        ensure!(members.contains(&BOB), "Bob was dropped from the group");
         for (to, recipients) in [(self.group.clone(), &members[..]), (BOB.to_owned(), &[BOB])] {
             let receipt = (BOB, self.send(to, recipients).await?);
             let is_reported = async || {
@@ -374,7 +374,7 @@ impl Fixture {
             };
             poll_until(
                 STEP_TIMEOUT,
-                "the second tick of a new message",
+                "the delivery receipt for a new message",
                 is_reported,
             )
             .await?;
@@ -383,7 +383,7 @@ impl Fixture {
         for text in &self.durable.texts {
             ensure!(
                 self.observations().arrived.contains(&(BOB, text.clone())),
-                "message {text} is lost"
+                "message {text} was lost"
             );
         }
         // A download releases the file.
@@ -404,11 +404,11 @@ impl Fixture {
     fn check_receipts(&self) -> Result<()> {
         let (observations, mut arrived) = (self.observations(), BTreeSet::new());
         for message in &observations.arrived {
-            // A group repeats the messages that were on their way to its members during the backup.
+            // A group redelivers messages that were in flight to its members during the backup.
             let may_repeat = message.1.ends_with(&self.group);
             ensure!(
                 arrived.insert(message) || may_repeat,
-                "{message:?} has arrived twice"
+                "{message:?} arrived twice"
             );
         }
         let lost = observations
@@ -417,13 +417,13 @@ impl Fixture {
             .find(|message| !arrived.contains(message));
         ensure!(
             lost.is_none(),
-            "{lost:?} is reported as delivered, and has not arrived"
+            "{lost:?} was reported as delivered but did not arrive"
         );
         Ok(())
     }
 
     fn observations(&self) -> std::sync::MutexGuard<'_, Observations> {
-        self.observations.lock().expect("no holder panics")
+        self.observations.lock().expect("lock is not poisoned")
     }
 }
 
@@ -442,7 +442,7 @@ async fn listen(
             let text = String::from_utf8_lossy(&delivery.envelope.body).into_owned();
             observations
                 .lock()
-                .expect("no holder panics")
+                .expect("lock is not poisoned")
                 .arrived
                 .push((user, text));
         }
@@ -450,7 +450,7 @@ async fn listen(
     }
 }
 
-/// Kills the command as soon as it has written something. It may have finished by then.
+/// Starts a backup, and kills it as soon as it has written an object. It may have finished by then.
 async fn interrupt_backup(backups: &Backups) -> Result<()> {
     let objects = || test_cluster::list_files(&Path::new(&backups.location).join("backups"));
     let (before, key) = (objects()?, backups.key_file.display().to_string());

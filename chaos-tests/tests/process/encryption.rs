@@ -1,4 +1,4 @@
-//! Encryption, between clients and nodes and between nodes.
+//! Encryption of client and peer connections.
 
 use std::fs;
 use std::time::Duration;
@@ -14,17 +14,17 @@ use crate::dev::start;
 use crate::rolling_restart::{GRACE_PERIOD, Load, MESSAGES_BETWEEN_RESTARTS, receive};
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
-/// Tokens in the format of `roost token`.
+/// Tokens in the format that `roost token` generates.
 const OLD_TOKEN: &str = "old-token-old-token-old-token-old-token-ol0";
 const NEW_TOKEN: &str = "new-token-new-token-new-token-new-token-ne0";
-/// A node reads its certificate's files every minute.
+/// Time allowed for a node to load a renewed certificate. It rereads the files every minute.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(150);
 
 fn token_settings(tokens: &[&str]) -> String {
     format!("[cluster]\ntokens = {tokens:?}\n")
 }
 
-/// What a client is told that connects to a server.
+/// Connects to a server, and returns "ok" or the client's error message.
 async fn try_connect(device: &Credentials, server: String, trust: Trust) -> Result<String> {
     let client = Client::connect(Options {
         trust,
@@ -39,8 +39,8 @@ async fn try_connect(device: &Credentials, server: String, trust: Trust) -> Resu
     with_timeout(STEP_TIMEOUT, "a session or its error", outcome).await
 }
 
-/// Goal: a client sends messages only to a server whose certificate it trusts, and every mistake has a clear error. Method: a
-/// client with the right certificate, one with another, one without TLS, and one with TLS at a port without it.
+/// A client sends messages only to a server whose certificate it trusts. A different certificate, a
+/// client without TLS, and TLS on a plaintext port each produce a clear error.
 #[tokio::test]
 async fn clients_verify_the_certificate() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
@@ -66,7 +66,7 @@ async fn clients_verify_the_certificate() -> Result<()> {
             other,
             "invalid peer certificate",
         ),
-        (format!("http://{client}"), Trust::System, "needs TLS"),
+        (format!("http://{client}"), Trust::System, "requires TLS"),
         (
             format!("https://{http}"),
             cluster.trust(),
@@ -79,8 +79,7 @@ async fn clients_verify_the_certificate() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a renewed certificate is used without a restart, and sessions continue. Method: replace the files, and connect with a
-/// client that trusts only the new certificate.
+/// A renewed certificate is served without a restart, and existing sessions continue.
 #[tokio::test]
 async fn serves_renewed_certificate_without_restart() -> Result<()> {
     const EXPIRY: &str = "roost_node_certificate_expiry_timestamp_seconds";
@@ -89,7 +88,10 @@ async fn serves_renewed_certificate_without_restart() -> Result<()> {
     cluster.add_device(BOB, "phone").await?;
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     sender.client().ready().await?;
-    let old = cluster.metric(1, EXPIRY).await?.context("no expiry")?;
+    let old = cluster
+        .metric(1, EXPIRY)
+        .await?
+        .context("no expiry metric")?;
 
     Certificate::generate(cluster.directory(), 180)?;
     let url = cluster.local.node(1).client_url();
@@ -109,8 +111,8 @@ async fn serves_renewed_certificate_without_restart() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a node with another token is not admitted, although it belongs to the cluster, and says why. Method: start node 3 again
-/// with another token, then with the right one.
+/// A node with the wrong token is not admitted, even though it is a cluster member, and it logs the
+/// reason.
 #[tokio::test]
 async fn node_with_wrong_token_is_not_admitted() -> Result<()> {
     let mut cluster =
@@ -138,8 +140,8 @@ async fn node_with_wrong_token_is_not_admitted() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: the token is changed without an interruption. Method: three rolling restarts under load: add the new token, use it,
-/// drop the old one. Every message must be accepted and arrive once.
+/// The cluster token can be rotated without downtime by three rolling restarts under load: add the
+/// new token, use it, drop the old one. Every message must be accepted and arrive once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restarts_rotate_the_cluster_token() -> Result<()> {
     let mut cluster = TestCluster::start(
@@ -197,7 +199,7 @@ async fn rolling_restarts_rotate_the_cluster_token() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: TLS can be tried on one host. Method: `roost dev --tls`, and a message through the command line.
+/// `roost dev --tls` runs a local cluster with TLS that the CLI can use.
 #[tokio::test]
 async fn dev_generates_a_certificate_that_the_cli_trusts() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -205,7 +207,7 @@ async fn dev_generates_a_certificate_that_the_cli_trusts() -> Result<()> {
     let base_port = roost_local::free_base_port(1)?;
     let extra_args = ["--tls", "--nodes", "1", "--shards", "4"];
     let mut running = start(&data_dir, base_port, &extra_args).await?;
-    // Without a scheme: the certificate's file means TLS.
+    // No scheme is needed, because the certificate file implies TLS.
     let servers = [format!("127.0.0.1:{}", base_port + 1)];
     let admin = [format!("127.0.0.1:{}", base_port + 251)];
     let token = data_dir.join("admin.token");

@@ -1,4 +1,4 @@
-//! Erasure of an account: no file names the user any more.
+//! Account erasure: afterwards, no file contains the user's ID.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,20 +16,22 @@ use tokio::time::{Instant, sleep};
 use crate::STEP_TIMEOUT;
 use crate::file_search::list_files;
 
-/// The numbers have no common prefix: table files shorten a key that begins like the one before it.
+/// The numbers share no prefix, because table files use prefix compression for keys.
 const ERASED: &str = "+4915112345678";
 const OTHER: &str = "+33698765432";
 /// Value of `storage.purge_deadline_ms` in this test.
 const PURGE_DEADLINE: Duration = Duration::from_secs(9);
-/// Pause between two searches through all files.
+/// Interval between scans of all files.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
-/// RocksDB's list of its files names the first and last key of table files, also of those that are gone, until the list is
-/// written again. Each start does that.
+/// RocksDB's manifest holds the first and last key of each table file, including deleted ones,
+/// until it is rewritten, which happens at every start.
 const MANIFEST_PREFIX: &str = "MANIFEST";
 
-/// Goal: after the removal of an account, and when the other user has fetched everything, the number of the account
-/// disappears from all files of all nodes within the bound. Method: exchange messages, receipts and read marks in both
-/// directions. Search all files for the number, before the removal and after it, and once more after a restart of all nodes.
+/// Once an account is removed and the other user has fetched everything, the account's number is
+/// purged from all files on all nodes within the deadline.
+///
+/// Exchanges messages, receipts and read marks in both directions, then scans all files before the
+/// removal, after it, and after restarting each node.
 #[tokio::test]
 async fn erased_user_is_purged_from_all_files() -> Result<()> {
     let toml = format!(
@@ -58,7 +60,7 @@ async fn erased_user_is_purged_from_all_files() -> Result<()> {
     for node in cluster.local.nodes() {
         ensure!(
             !files_with_number(&node.data_dir())?.is_empty(),
-            "no file of {} names the user before the removal, so the search proves nothing",
+            "no file of {} contains the user before the removal, so the scan proves nothing",
             node.name()
         );
     }
@@ -72,12 +74,16 @@ async fn erased_user_is_purged_from_all_files() -> Result<()> {
         cluster.kill(k).await?;
         cluster.restart(k).await?;
         let found = files_with_number(&cluster.local.node(k).data_dir())?;
-        ensure!(found.is_empty(), "after a restart {found:?} name the user");
+        ensure!(
+            found.is_empty(),
+            "{found:?} still contain the user after a restart"
+        );
     }
     cluster.finish().await
 }
 
-/// Sends a message, which is received, acknowledged and marked as read. The sender acknowledges the receipts.
+/// Sends a message, which is received, acknowledged and marked as read. The sender acknowledges the
+/// receipts.
 async fn exchange(
     sender: &RecordingClient,
     receiver: &RecordingClient,
@@ -97,7 +103,7 @@ async fn exchange(
         .await?;
     loop {
         let receipt = with_timeout(STEP_TIMEOUT, "a read receipt", receipts.next()).await?;
-        let receipt = receipt.context("the client has ended")??;
+        let receipt = receipt.context("the client has stopped")??;
         if receipt.status == Status::Read {
             sender.client().ack_receipts(receipt.revision);
             return Ok(());
@@ -105,7 +111,8 @@ async fn exchange(
     }
 }
 
-/// Waits until no file names the user. A search that begins after the bound must find none.
+/// Waits until no file contains the user's number. A scan that starts after the deadline must find
+/// none.
 async fn wait_for_purge(cluster: &TestCluster, removed: Instant) -> Result<()> {
     loop {
         let elapsed = removed.elapsed();
@@ -116,13 +123,13 @@ async fn wait_for_purge(cluster: &TestCluster, removed: Instant) -> Result<()> {
         found.retain(|file| !is_manifest(file));
         if found.is_empty() {
             println!(
-                "gone from every file {elapsed:?} after the removal, with a bound of {PURGE_DEADLINE:?}"
+                "purged from every file {elapsed:?} after the removal; the deadline is {PURGE_DEADLINE:?}"
             );
             return Ok(());
         }
         ensure!(
             elapsed < PURGE_DEADLINE,
-            "{found:?} still name the user {elapsed:?} after the removal"
+            "{found:?} still contain the user {elapsed:?} after the removal"
         );
         sleep(SCAN_INTERVAL).await;
     }
@@ -133,13 +140,13 @@ fn is_manifest(file: &Path) -> bool {
     name.to_string_lossy().starts_with(MANIFEST_PREFIX)
 }
 
-/// The files in a directory and below it that contain the number.
+/// Returns all files under a directory that contain the erased number.
 fn files_with_number(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for file in list_files(directory)? {
         let bytes = match fs::read(&file) {
             Ok(bytes) => bytes,
-            // The node may delete files meanwhile.
+            // The node may delete files during the scan.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) => return Err(error).with_context(|| file.display().to_string()),
         };

@@ -1,4 +1,4 @@
-//! Checks the examples and the table of codes in `docs` against a node and the schema.
+//! Checks the examples and the error code table in `docs` against a node and the schema.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -27,15 +27,15 @@ const PACKAGES: [&str; 7] = [
     "flask",
     "flask-cors",
 ];
-/// Text before the codes in the schema.
+/// Text that precedes the error codes in the schema.
 const CODES_START: &str = "enum Code {";
 
 pub(crate) fn project_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Goal: the examples in the protocol's documentation work. Method: the Python example sends two messages and receives them
-/// at the other end. The second example, which needs no stubs, makes each call that the documentation shows. Both trust only the
+/// The Python examples in the protocol documentation work. The first sends and receives two
+/// messages. The second, which needs no stubs, makes each documented call. Both trust only the
 /// node's certificate.
 #[tokio::test]
 async fn python_examples_send_listen_and_call() -> Result<()> {
@@ -45,7 +45,9 @@ async fn python_examples_send_listen_and_call() -> Result<()> {
     let Trust::File(certificate) = cluster.trust() else {
         anyhow::bail!("the node has no certificate");
     };
-    let certificate = certificate.to_str().context("the path is no UTF-8")?;
+    let certificate = certificate
+        .to_str()
+        .context("the path is not valid UTF-8")?;
     let trusted = [&*server, "--ca", certificate];
     let mut files = Vec::new();
     for user in [ANN, BOB] {
@@ -57,7 +59,7 @@ async fn python_examples_send_listen_and_call() -> Result<()> {
         );
     }
     let [ann, bob] = &files[..] else {
-        anyhow::bail!("two files were saved");
+        anyhow::bail!("expected two credentials files");
     };
 
     let send = ["--to", BOB, "--id", "m", "Good morning", "How are you?"];
@@ -96,7 +98,8 @@ async fn python_examples_send_listen_and_call() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: the JavaScript example works over TLS. Method: Ann's client sends a message to Bob's and waits for two ticks.
+/// The JavaScript example works over TLS: Ann sends a message to Bob, and waits for the delivery
+/// receipt.
 #[tokio::test]
 async fn javascript_example_sends_and_listens() -> Result<()> {
     let modules = javascript_modules().await?;
@@ -143,9 +146,10 @@ async fn javascript_example_sends_and_listens() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: the example client, which people copy, sees each message once although its node dies, and then ends. Found: an
-/// exception discarded its cursor and its count. Method: its node is killed after the first messages of many, and the rest
-/// is sent afterwards.
+/// The example client, which users copy, receives each message exactly once even if its node dies
+/// midway, and then exits.
+///
+/// Regression test: an exception discarded the client's cursor and count.
 #[tokio::test]
 async fn python_client_fails_over_to_another_node() -> Result<()> {
     const HALF: usize = 500;
@@ -171,10 +175,7 @@ async fn python_client_fails_over_to_another_node() -> Result<()> {
         .args(["--timeout", &STEP_TIMEOUT.as_secs().to_string()])
         .stdout(Stdio::piped())
         .spawn()?;
-    let stdout = listener
-        .stdout
-        .take()
-        .context("standard output is no pipe")?;
+    let stdout = listener.stdout.take().context("stdout is not piped")?;
     let mut stdout = BufReader::new(stdout).lines();
     let mut seqs = Vec::new();
     let listening = async {
@@ -195,7 +196,7 @@ async fn python_client_fails_over_to_another_node() -> Result<()> {
     cluster.finish().await
 }
 
-/// The frames of a session that sends one message, as JSON.
+/// Returns the JSON frames of a session that sends one message.
 fn session_frames(credentials: &Path) -> Result<[String; 2]> {
     let credentials: Value = serde_json::from_slice(&fs::read(credentials)?)?;
     let hello = json!({
@@ -212,15 +213,17 @@ fn session_frames(credentials: &Path) -> Result<[String; 2]> {
     ])
 }
 
-/// Goal: every code that a client can get is documented with its number and its class, and no other code is. Method: compare
-/// the enum in the schema with the first three cells of the table in `docs/PROTOCOL.md`. The number determines the class.
+/// The table in `docs/PROTOCOL.md` lists exactly the error codes in the schema, each with its
+/// number and class. The number determines the class.
 #[test]
 fn documented_error_codes_match_the_schema() -> Result<()> {
     let schema = fs::read_to_string(project_root().join("proto/api/roost/v1/messaging.proto"))?;
     let (_, codes) = schema
         .split_once(CODES_START)
-        .context("there is no enum of codes")?;
-    let (codes, _) = codes.split_once('}').context("the enum has no end")?;
+        .context("error code enum not found")?;
+    let (codes, _) = codes
+        .split_once('}')
+        .context("the enum is not terminated")?;
     let codes = codes.lines().filter_map(|line| {
         let (name, number) = line.trim().strip_suffix(';')?.split_once(" = ")?;
         let class = match number.parse().ok()? {
@@ -232,12 +235,14 @@ fn documented_error_codes_match_the_schema() -> Result<()> {
         Some([format!("`{name}`"), number.to_owned(), class.to_owned()])
     });
     let codes: BTreeSet<[String; 3]> = codes.collect();
-    ensure!(codes.len() > 10, "only {codes:?} were found");
+    ensure!(codes.len() > 10, "found only {codes:?}");
     let text = fs::read_to_string(project_root().join("docs/PROTOCOL.md"))?;
     let (_, table) = text
         .split_once("| code | number |")
-        .context("there is no table of codes")?;
-    let (table, _) = table.split_once("\n\n").context("the table has no end")?;
+        .context("error code table not found")?;
+    let (table, _) = table
+        .split_once("\n\n")
+        .context("the table is not terminated")?;
     let rows = table.lines().skip(2).filter_map(|row| {
         let mut cells = row.split('|').skip(1).map(|cell| cell.trim().to_owned());
         Some([cells.next()?, cells.next()?, cells.next()?])
@@ -258,10 +263,10 @@ pub(crate) struct Python {
 }
 
 impl Python {
-    /// Created once and kept in the target directory.
+    /// Returns the environment, which is created once and cached in the target directory.
     pub(crate) async fn prepare() -> Result<Self> {
         let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python");
-        // Tests run in parallel, also in several processes.
+        // Tests run in parallel, possibly in separate processes.
         let lock = File::create(home.with_extension("lock"))?;
         lock.lock()?;
         let python = Self {
@@ -280,11 +285,11 @@ impl Python {
                 .args(["-m", "venv", "--clear"])
                 .arg(&home))
             .await
-            .context("this test needs python3 with venv: apt-get install python3-venv")?;
+            .context("this test requires python3 with venv: apt-get install python3-venv")?;
             let install = ["-m", "pip", "install", "-q", "--disable-pip-version-check"];
             run(Command::new(&python.binary).args(install).args(PACKAGES))
                 .await
-                .context("this test needs a package registry that pip can reach")?;
+                .context("this test requires a package registry that pip can reach")?;
         }
         fs::create_dir_all(&python.stubs)?;
         let protoc = ["-m", "grpc_tools.protoc", "-I", "proto/api"];
@@ -297,7 +302,8 @@ impl Python {
         Ok(python)
     }
 
-    /// The source of an installed package, with its tests. Loaded once and kept beside the environment.
+    /// Returns the source directory of an installed package, including its tests. It is downloaded
+    /// once and cached next to the environment.
     pub(crate) async fn source(&self, package: &str) -> Result<PathBuf> {
         let home = self.stubs.with_file_name("source");
         let lock = File::create(home.with_extension("lock"))?;
@@ -322,7 +328,7 @@ impl Python {
                 .arg("--dest")
                 .arg(&home))
             .await
-            .context("this test needs a package registry that pip can reach")?;
+            .context("this test requires a package registry that pip can reach")?;
             let archive = source.with_added_extension("tar.gz");
             run(Command::new("tar")
                 .arg("-xf")
@@ -338,7 +344,7 @@ impl Python {
         run(self.command(script).args(args)).await
     }
 
-    /// A program in the project's directory.
+    /// Returns a command that runs a script in the project root.
     pub(crate) fn command(&self, script: &str) -> Command {
         let mut command = Command::new(&self.binary);
         command
@@ -350,14 +356,17 @@ impl Python {
         command
     }
 
-    /// The output of the first example, line by line. `server` may be followed by options.
+    /// Runs the first example, and returns its output as one JSON value per line. `server` may be
+    /// followed by options.
     async fn run_example(
         &self,
         server: &[&str],
         credentials: &Path,
         args: &[&str],
     ) -> Result<Vec<Value>> {
-        let credentials = credentials.to_str().context("the path is no UTF-8")?;
+        let credentials = credentials
+            .to_str()
+            .context("the path is not valid UTF-8")?;
         let options = ["--credentials", credentials, "--server"];
         let args = [&options, server, args].concat();
         let stdout = self.run("docs/examples/send_and_listen.py", &args).await?;
@@ -366,7 +375,8 @@ impl Python {
     }
 }
 
-/// The directory with the packages that the JavaScript example and the test of the chat need. Installed once and kept in the target directory.
+/// Returns the directory with the packages for the JavaScript example and the web app test. They
+/// are installed once and cached in the target directory.
 pub(crate) async fn javascript_modules() -> Result<PathBuf> {
     let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("javascript");
     let lock = File::create(home.with_extension("lock"))?;
@@ -382,12 +392,12 @@ pub(crate) async fn javascript_modules() -> Result<PathBuf> {
                 "puppeteer-core",
             ]))
         .await
-        .context("this test needs npm and a package registry that it can reach")?;
+        .context("this test requires npm and a package registry that it can reach")?;
     }
     Ok(home)
 }
 
-/// Runs a command in the project's directory and returns its standard output. A failure returns an error with all its
+/// Runs a command in the project root, and returns its stdout. On failure, the error includes all
 /// output.
 pub(crate) async fn run(command: &mut Command) -> Result<String> {
     let description = format!("{command:?}");
@@ -406,7 +416,7 @@ pub(crate) async fn run(command: &mut Command) -> Result<String> {
     let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
     ensure!(
         output.status.success(),
-        "{description} ended with {}: {stdout}{stderr}",
+        "{description} exited with {}: {stdout}{stderr}",
         output.status
     );
     Ok(stdout)

@@ -9,8 +9,8 @@ use roost_client::{Incoming, Status};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Goal: an expired message is removed, its sender and its recipient are told, and the conversation continues. Method: three
-/// messages to an offline user, the second with a time to live of one second. Wait for its *expired* receipt, then listen.
+/// An expired message is removed, both its sender and its recipient are notified, and the
+/// conversation continues.
 #[tokio::test]
 async fn expiry_is_reported_to_sender_and_recipient() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;

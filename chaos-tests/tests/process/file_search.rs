@@ -1,7 +1,7 @@
-//! Finds message bodies in the raw files of a data directory.
+//! Searches the raw files of a data directory for message bodies.
 //!
-//! Bodies are random bytes: compression cannot shorten them, so table files contain them unchanged, and a match is never a
-//! coincidence.
+//! Bodies are random bytes, so they are incompressible, appear unchanged in table files, and never
+//! match by coincidence.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 pub(crate) use roost_chaos_tests::test_cluster::list_files;
 
-/// Distance between two searched words of a body, so that any longer piece of the body is found.
+/// Distance between the marker words of a body. Any longer piece of the body contains a marker.
 const MARKER_STRIDE_BYTES: usize = 64;
 const WORD_BYTES: usize = 8;
 
@@ -39,14 +39,14 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The words to search for.
+/// Words sampled from the bodies, to search for.
 pub(crate) struct BodyMarkers {
     words: HashMap<[u8; WORD_BYTES], usize>,
-    /// The first two bytes of each word, to skip most positions quickly.
+    /// Lookup table of each word's first two bytes, used to skip most offsets quickly.
     prefixes: Vec<bool>,
 }
 
-/// A piece of a body.
+/// The location of a piece of a body.
 #[derive(Debug)]
 pub(crate) struct Piece {
     pub(crate) file: PathBuf,
@@ -70,18 +70,18 @@ impl BodyMarkers {
         Self { words, prefixes }
     }
 
-    /// Number of words in one copy of all bodies.
+    /// Returns the number of markers in one copy of all bodies.
     pub(crate) fn len(&self) -> usize {
         self.words.len()
     }
 
-    /// All matches in a directory and below it, and the bodies that they belong to.
+    /// Returns all matches under a directory, and the indexes of the bodies that they belong to.
     pub(crate) fn find(&self, directory: &Path) -> Result<(Vec<Piece>, BTreeSet<usize>)> {
         let mut pieces = Vec::new();
         for file in list_files(directory)? {
             let bytes = match fs::read(&file) {
                 Ok(bytes) => bytes,
-                // The node may delete files meanwhile.
+                // The node may delete files during the scan.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => return Err(error).with_context(|| file.display().to_string()),
             };

@@ -1,4 +1,4 @@
-//! What a client of a later version may expect of this server.
+//! Forward compatibility: how this server handles clients of a later version.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
@@ -12,10 +12,10 @@ use tonic::transport::Channel;
 
 use crate::{ANN, STEP_TIMEOUT};
 
-/// A number that no enumeration has.
+/// A value that no enum defines.
 const UNKNOWN_ENUM_VALUE: i32 = 1_000;
 
-/// `ClientFrame`, with contents that this version does not have.
+/// A `ClientFrame` that can carry fields unknown to this version.
 #[derive(prost::Message)]
 struct NewerFrame {
     #[prost(bytes = "bytes", optional, tag = "1")]
@@ -26,7 +26,7 @@ struct NewerFrame {
     unknown: bool,
 }
 
-/// The frame, with an unknown field in its content.
+/// Adds an unknown field to the frame's content.
 fn with_unknown_field(frame: client_frame::Frame) -> Result<NewerFrame> {
     let encoded = ClientFrame { frame: Some(frame) }.encode_to_vec();
     let mut frame = NewerFrame::decode(&encoded[..])?;
@@ -41,8 +41,8 @@ fn with_unknown_field(frame: client_frame::Frame) -> Result<NewerFrame> {
     Ok(frame)
 }
 
-/// Goal: unknown fields are ignored, a message of an unknown kind is rejected and holds up no other, and an unknown frame ends the session
-/// with a reason. Nothing is dropped in silence.
+/// Unknown fields are ignored, a message of an unknown kind is rejected without blocking later
+/// ones, and an unknown frame closes the session with a reason. Nothing is dropped silently.
 #[tokio::test]
 async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).shards(1)).await?;
@@ -71,10 +71,10 @@ async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result
         with_timeout(STEP_TIMEOUT, "a frame", responses.message())
             .await??
             .and_then(|it| it.frame)
-            .context("the end")
+            .context("the session is closed")
     };
     let Frame::Welcome(welcome) = next().await? else {
-        bail!("no welcome");
+        bail!("expected a welcome frame");
     };
 
     for (position, kind, code) in [

@@ -1,4 +1,4 @@
-//! Groups: on the command line, and while leaders die.
+//! Groups, through the CLI and across leader failovers.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,8 @@ async fn run(cli: &Cli, args: &[&str]) -> Result<Output> {
     cli.run(args).await?.expect(cli::OK)
 }
 
-/// Goal: the commands of the README do what it says. Method: Ann writes to a group with Bob and Carol, and only Bob reads.
+/// The group commands in the README work as described. Ann sends to a group with Bob and Carol, and
+/// only Bob reads.
 #[tokio::test]
 async fn readme_group_commands_work() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -49,11 +50,11 @@ async fn readme_group_commands_work() -> Result<()> {
 
     let file = cluster.directory().join("picture.png");
     std::fs::write(&file, b"\x89PNG 8 b")?;
-    let file = file.to_str().context("a path that is no text")?;
+    let file = file.to_str().context("the path is not valid UTF-8")?;
     run(&cli, &["group", "avatar", "--as", ANN, group, file]).await?;
     let output = run(&cli, &["profile", "--as", CAROL, group]).await?;
     ensure!(
-        output.stdout == "Friends\t8 bytes of picture\n",
+        output.stdout == "Friends\t8 bytes of avatar\n",
         "{output:?}"
     );
 
@@ -78,16 +79,16 @@ async fn readme_group_commands_work() -> Result<()> {
     cluster.finish().await
 }
 
-/// Messages that each writer sends.
+/// Number of messages that each writer sends.
 const MESSAGES: usize = 200;
 
-/// Sends messages one after the other, and returns the answers.
+/// Sends messages one at a time, and returns the responses.
 async fn send_messages(client: &Client, group: &str) -> Result<Vec<SendResult>> {
     let mut responses = Vec::new();
     for number in 0..MESSAGES {
         let sending = client.send(group, format!("{number}"), SendOptions::default());
         responses.push(
-            with_timeout(STEP_TIMEOUT, "the place for a message", sending)
+            with_timeout(STEP_TIMEOUT, "capacity to send a message", sending)
                 .await??
                 .await?,
         );
@@ -95,7 +96,7 @@ async fn send_messages(client: &Client, group: &str) -> Result<Vec<SendResult>> 
     Ok(responses)
 }
 
-/// Reads `count` messages, and returns their ids by their places in the group.
+/// Receives `count` messages, and returns their IDs by group seq.
 async fn receive_messages(
     client: &Client,
     group: &str,
@@ -104,24 +105,32 @@ async fn receive_messages(
     let (mut entries, mut received) = (client.entries(), BTreeMap::new());
     while received.len() < count {
         let incoming = with_timeout(STEP_TIMEOUT, "a message", entries.next()).await?;
-        let incoming = incoming.context("the client has ended")?;
+        let incoming = incoming.context("the client has stopped")?;
         client.ack(incoming.cursor());
         let Incoming::Delivery(delivery) = incoming else {
             continue;
         };
         let envelope = delivery.envelope;
-        let seq = envelope.message_ref.context("no place in the group")?.seq;
+        let seq = envelope
+            .message_ref
+            .context("the group message has no message ref")?
+            .seq;
         ensure!(envelope.group == group, "{envelope:?}");
         let last = received.last_key_value().map_or(0, |(last, _)| *last);
-        ensure!(seq > last, "{seq} after {last}: twice, or not in order");
+        ensure!(
+            seq > last,
+            "seq {seq} after {last}: duplicate or out of order"
+        );
         received.insert(seq, envelope.id);
     }
     Ok(received)
 }
 
-/// Goal: every other member gets a message of a group once, and all get them in the same order, while leaders die. Method: three
-/// members write, and the leaders of the group's shard and of a member's shard are killed. The fourth member comes at the end, and only
-/// then the writers have the second tick.
+/// Every other member receives each group message once, and all in the same order, across
+/// failovers.
+///
+/// Three members send while the leaders of the group's shard and of a member's shard are killed.
+/// The fourth member connects at the end, and only then are the messages reported as delivered.
 #[tokio::test]
 async fn members_receive_each_message_once_across_failovers() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
@@ -175,7 +184,7 @@ async fn members_receive_each_message_once_across_failovers() -> Result<()> {
     }
     ensure!(
         accepted.len() == responses.len(),
-        "two messages have one place"
+        "two messages have the same seq"
     );
     for received in &received {
         let mismatch = received
@@ -185,16 +194,16 @@ async fn members_receive_each_message_once_across_failovers() -> Result<()> {
     }
     let last = responses.last().context("nothing was sent")?;
     let receipts = accounts.login(&members[2])?;
-    let message_ref = last.message_ref.context("no place")?.seq;
+    let message_ref = last.message_ref.context("no message ref")?.seq;
     let receipts = receipts.group_receipts(&group, message_ref).await?;
     if receipts.recipients != 3 || receipts.delivered_to.contains(&members[3].user) {
-        bail!("Dave was not there: {receipts:?}");
+        bail!("unexpected receipts while Dave was offline: {receipts:?}");
     }
 
     let dave = Client::connect(dave)?;
     ensure!(receive_messages(&dave, &group, accepted.len()).await? == accepted);
     let delivered = writers[2].wait_status(last, Status::Delivered);
-    let delivered = with_timeout(STEP_TIMEOUT, "the second tick", delivered).await??;
+    let delivered = with_timeout(STEP_TIMEOUT, "the delivery receipt", delivered).await??;
     ensure!(delivered.status == Status::Delivered, "{delivered:?}");
     cluster.finish().await
 }

@@ -1,4 +1,4 @@
-//! Standard gRPC services on the ports for clients and administrators: health and server reflection.
+//! Standard gRPC services on the client and admin ports: health checking and server reflection.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tonic_reflection::pb::{v1, v1alpha};
 
 use crate::{ANN, STEP_TIMEOUT};
 
-/// The node as a whole, and the services for clients and administrators.
+/// Health service names: the node as a whole, and the client and admin services.
 const SERVICES: [&str; 4] = [
     "",
     "roost.v1.Messaging",
@@ -22,11 +22,11 @@ const SERVICES: [&str; 4] = [
 ];
 const ADMIN_SERVICE: &str = "roost.admin.v1.Admin";
 const PEER_SERVICE: &str = "roost.peer.v1.Peer";
-/// Limit for a node to end after SIGTERM.
+/// Time allowed for a node to exit after SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 async fn connect(url: String) -> Result<Channel> {
-    poll_until(STEP_TIMEOUT, "the port", async || {
+    poll_until(STEP_TIMEOUT, "the port to accept connections", async || {
         Ok(Endpoint::from_shared(url.clone())?.connect().await.ok())
     })
     .await
@@ -48,9 +48,9 @@ async fn wait_for_status(
     with_timeout(STEP_TIMEOUT, expected.as_str_name(), reached).await?
 }
 
-/// Goal: the standard health service follows readiness, so that a load balancer avoids nodes that wait for the others or are
-/// leaving. Method: one node of three alone, then all nodes, then SIGTERM while a session is open. Three watches see each
-/// change.
+/// The standard health service follows readiness, so a load balancer avoids nodes that are waiting
+/// for their peers or shutting down. Starts one of three nodes, then the others, and then sends
+/// SIGTERM while a session is open. Every watch sees each change.
 #[tokio::test]
 async fn health_service_follows_readiness() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(3).exclusive(), |config| config)?;
@@ -87,13 +87,13 @@ async fn health_service_follows_readiness() -> Result<()> {
         Ok::<_, anyhow::Error>(())
     });
     notified?;
-    ensure!(status?.success(), "the node ended with an error");
+    ensure!(status?.success(), "the node exited with an error");
     drop(client);
     cluster.finish().await
 }
 
-/// Goal: a generic client, current or some years old, can list the services of each port, but not those between nodes.
-/// Method: both versions of server reflection list the services, and the peer service is requested by name.
+/// Both versions of server reflection list the services of each port, but do not expose the peer
+/// service, even if it is requested by name.
 #[tokio::test]
 async fn reflection_lists_only_the_services_of_each_port() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -111,12 +111,12 @@ async fn reflection_lists_only_the_services_of_each_port() -> Result<()> {
             let health = "grpc.health.v1.Health";
             ensure!(names.iter().any(|name| name == health), "{names:?}");
         }
-        ensure!(is_peer_hidden, "{PEER_SERVICE} is described");
+        ensure!(is_peer_hidden, "reflection exposes {PEER_SERVICE}");
     }
     cluster.finish().await
 }
 
-/// The names of all services, and whether the peer service is unknown.
+/// Returns the names of all services, and whether the peer service is hidden.
 async fn list_services_v1(channel: Channel) -> Result<(Vec<String>, bool)> {
     use v1::server_reflection_request::MessageRequest::{FileContainingSymbol, ListServices};
     use v1::server_reflection_response::MessageResponse;
@@ -132,7 +132,7 @@ async fn list_services_v1(channel: Channel) -> Result<(Vec<String>, bool)> {
         .await?
         .and_then(|response| response.message_response);
     let Some(MessageResponse::ListServicesResponse(list)) = response else {
-        anyhow::bail!("no list: {response:?}");
+        anyhow::bail!("expected a service list, got {response:?}");
     };
     let peer = tokio_stream::once(request(FileContainingSymbol(PEER_SERVICE.to_owned())));
     let is_peer_hidden = match client.server_reflection_info(peer).await {
@@ -163,7 +163,7 @@ async fn list_services_v1alpha(channel: Channel) -> Result<Vec<String>> {
         .await?
         .and_then(|response| response.message_response);
     let Some(MessageResponse::ListServicesResponse(list)) = response else {
-        anyhow::bail!("no list: {response:?}");
+        anyhow::bail!("expected a service list, got {response:?}");
     };
     Ok(list
         .service

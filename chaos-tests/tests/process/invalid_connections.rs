@@ -1,4 +1,4 @@
-//! Connections from programs that are no Roost clients: silent, slow, or with invalid data.
+//! Connections that do not come from Roost clients: silent, slow, or with invalid data.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,22 +18,22 @@ use tonic::transport::Channel;
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// The first bytes of every HTTP/2 client: preface, settings and their acknowledgement.
+/// The first bytes that every HTTP/2 client sends: preface, settings, and settings acknowledgment.
 pub(crate) const PREFACE: &[u8] =
     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\0\x04\x01\0\0\0\0";
-/// The beginning of a request that is never completed.
+/// The start of a request that is never completed.
 const PARTIAL_REQUEST: &[u8] = b"GET /readyz HTTP/1.1\r\nhost: ";
 
-/// What a stranger does until the node closes its connection.
+/// The behavior of an invalid client until the node closes its connection.
 #[derive(Clone, Copy, Debug)]
 enum Behavior {
-    /// Sends these bytes at once, and then no more.
+    /// Sends these bytes immediately, and then nothing.
     Sends(&'static [u8]),
     /// Sends these bytes one at a time, slower than allowed.
     Trickles(&'static [u8]),
 }
 
-/// Returns when the node has closed the connection.
+/// Connects, and waits until the node closes the connection.
 async fn wait_for_close(address: SocketAddr, behavior: Behavior) -> Result<()> {
     let (mut reader, mut writer) = TcpStream::connect(address).await?.into_split();
     let write = async {
@@ -46,7 +46,7 @@ async fn wait_for_close(address: SocketAddr, behavior: Behavior) -> Result<()> {
                 }
             }
         }
-        // Closing only one direction would be a different test.
+        // Keep the write half open, because a half-close would test something else.
         std::future::pending::<std::io::Result<()>>().await
     };
     let read = async {
@@ -61,14 +61,14 @@ async fn wait_for_close(address: SocketAddr, behavior: Behavior) -> Result<()> {
     };
     with_timeout(
         STEP_TIMEOUT,
-        &format!("{address} closes on {behavior:?}"),
+        &format!("{address} to close the connection for {behavior:?}"),
         closed,
     )
     .await
 }
 
-/// Goal: a connection without a valid request is closed, on every port, and sessions continue. Method: connections that are
-/// silent, stop after a beginning, or send slowly, beside a client whose session is older than all of them.
+/// Every port closes connections that are silent, stall midway, or send too slowly, while an older
+/// session keeps working.
 #[tokio::test]
 async fn closes_connections_without_a_request_on_every_port() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -100,8 +100,8 @@ async fn closes_connections_without_a_request_on_every_port() -> Result<()> {
     cluster.finish().await
 }
 
-/// Returns how a new session on this connection ends after the client sends these bytes as a frame after its hello. The bytes are
-/// encoded as field 1, like the hello in its frame.
+/// Opens a session on this connection, sends these bytes as a frame after the hello, and returns
+/// the error in the node's goodbye. The bytes are encoded as field 1, like the hello in its frame.
 pub(crate) async fn goodbye_after(
     channel: Channel,
     device: &Credentials,
@@ -130,8 +130,8 @@ pub(crate) async fn goodbye_after(
     }
 }
 
-/// Goal: a client whose frame cannot be decoded is told so. Otherwise it would reconnect and send the same frame again,
-/// endlessly. Method: bytes that are no message, and a frame over the size limit.
+/// A client is notified if its frame is invalid or too large to decode. Otherwise, it would
+/// reconnect and resend the same frame forever.
 #[tokio::test]
 async fn reports_undecodable_frame_to_the_client() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -144,7 +144,7 @@ async fn reports_undecodable_frame_to_the_client() -> Result<()> {
         let error = goodbye_after(channel.clone(), &ann, frame).await?;
         ensure!(error.code() == code && !error.retryable, "{error:?}");
     }
-    poll_until(STEP_TIMEOUT, "the log mentions it", async || {
+    poll_until(STEP_TIMEOUT, "the decoding error in the log", async || {
         Ok(cluster.log(1)?.contains("cannot be decoded").then_some(()))
     })
     .await?;

@@ -1,4 +1,4 @@
-//! Nodes killed with -9: one after the other under load, and all at once.
+//! Nodes killed with SIGKILL: one at a time under load, and all simultaneously.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT, text_corpus};
 
-/// Goal: a client can use any node. Method: every pair of nodes once.
+/// A client can use any node. Covers every pair of nodes.
 #[tokio::test]
 async fn any_node_serves_any_client() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
@@ -42,8 +42,8 @@ async fn any_node_serves_any_client() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: no accepted message is lost when all nodes die at once. Method: 500 messages in a pipeline to two offline users,
-/// kill -9 of all three nodes as soon as the last one is accepted, restart with the same data, listen.
+/// No accepted message is lost if all nodes are killed simultaneously, right after the last message
+/// of a pipeline is accepted.
 #[tokio::test]
 async fn accepted_messages_survive_killing_all_nodes() -> Result<()> {
     const MESSAGES: usize = 500;
@@ -86,8 +86,8 @@ async fn accepted_messages_survive_killing_all_nodes() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: without a majority no message is accepted, and the client is told. With a majority again, the same message is
-/// accepted. Method: kill two of three nodes, run `roost send` with an id, start one node, and send again with the same id.
+/// Without a quorum, no message is accepted, and the client reports this. Once the quorum is back,
+/// a message with the same ID is accepted.
 #[tokio::test]
 async fn no_message_is_accepted_without_quorum() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
@@ -126,17 +126,19 @@ async fn no_message_is_accepted_without_quorum() -> Result<()> {
     cluster.finish().await
 }
 
-/// Lines that each `roost send` reads from its standard input.
+/// Number of lines that each `roost send` reads from stdin.
 const LINES: usize = 2_600;
-/// The load is split into this many portions. A node is killed in the middle of each but the last.
+/// Number of batches in the load. A node is killed in the middle of each batch but the last.
 const BATCHES: usize = 4;
-/// Time-out of the senders, which starts with them.
+/// Timeout for the senders, measured from their start.
 const SENDER_TIMEOUT: &str = "170s";
 const LOAD_TIMEOUT: Duration = Duration::from_secs(170);
 
-/// Goal: each device receives all accepted messages, once and in order. Method: 10,400 lines of text through four parallel
-/// `roost send`, from three devices of two users to two users with three devices. Each node in turn is killed with -9 while
-/// a portion of the lines is being sent, and started again during the next portion.
+/// Each device receives all accepted messages, once and in order.
+///
+/// Four parallel `roost send` processes send 10,400 lines from three devices of two users to two
+/// users with three devices. Each node in turn is killed during one batch, and restarted during the
+/// next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
@@ -193,7 +195,7 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
             allowed: allowed.subscribe(),
         });
     }
-    let total = LINES * senders.len() + 3 * LINES; // Bob's messages come to two devices.
+    let total = LINES * senders.len() + 3 * LINES; // Bob's messages are delivered to two devices.
     let load = async {
         let all = futures::try_join!(
             try_join_all(loads.into_iter().map(Load::run)),
@@ -212,7 +214,8 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
     cluster.finish().await
 }
 
-/// Sends portion after portion. In the middle of each a node is killed, and it is started during the next.
+/// Releases the load batch by batch. Kills a node in the middle of each batch, and restarts it
+/// during the next.
 async fn kill_in_turn(
     cluster: &mut TestCluster,
     allowed: &watch::Sender<usize>,
@@ -228,7 +231,7 @@ async fn kill_in_turn(
         let in_flight = total / BATCHES * batches - *received.borrow();
         ensure!(
             in_flight > 0,
-            "no message was in flight when node {k} was to be killed"
+            "no message was in flight when node {k} was about to be killed"
         );
         cluster.kill(k).await?;
         allowed.send_replace(batch_lines * batches + batch_lines / 2);
@@ -238,7 +241,7 @@ async fn kill_in_turn(
     Ok(())
 }
 
-/// Receives everything and acknowledges from time to time.
+/// Receives all messages, acknowledging periodically.
 async fn listen(
     client: RecordingClient,
     expected: usize,
@@ -246,7 +249,7 @@ async fn listen(
 ) -> Result<()> {
     let mut count = 0;
     while count < expected {
-        let incoming = client.next().await.context("the client has ended")?;
+        let incoming = client.next().await.context("the client has stopped")?;
         if let Incoming::Delivery(delivery) = &incoming {
             count += 1;
             received.send_modify(|received| *received += 1);
@@ -261,7 +264,7 @@ async fn listen(
     Ok(())
 }
 
-/// One `roost send` with lines on its standard input, as many at a time as the test allows.
+/// One `roost send` process, which is fed lines on stdin as the test releases them.
 struct Load {
     cli: Cli,
     history: roost_chaos_tests::history::History,
@@ -324,14 +327,16 @@ impl Load {
         for number in 1..=count {
             let response = call.json(LOAD_TIMEOUT).await?;
             let id = format!("{}-{number}", self.id);
-            // A message that was sent again after a kill is answered with its current status.
+            // The response to a message that was resent after a kill has its current status.
             let status = &response["status"];
             let accepted = status == "accepted" || status == "delivered";
             ensure!(response["id"] == id.as_str() && accepted, "{response}");
             self.record_accepted(
                 run,
                 id,
-                response["seq"].as_u64().context("the answer has no seq")?,
+                response["seq"]
+                    .as_u64()
+                    .context("the response has no seq")?,
             );
         }
         Ok(())

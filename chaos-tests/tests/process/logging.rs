@@ -1,4 +1,4 @@
-//! A log collector that stalls.
+//! Node behavior when the log collector stalls.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -11,8 +11,8 @@ use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Goal: a node whose standard output and error are never read starts, accepts messages, counts the
-/// lines that it drops, and exits, also with an error message. Method: its log file is a full pipe.
+/// A node whose stdout and stderr are a full pipe still starts, accepts messages, counts dropped
+/// log lines, and exits, even with an error message to print.
 #[tokio::test]
 async fn stalled_log_blocks_neither_messages_nor_exit() -> Result<()> {
     let setup = Setup::nodes(1).shards(1).toml("[log]\nfilter = 'trace'");
@@ -27,7 +27,8 @@ async fn stalled_log_blocks_neither_messages_nor_exit() -> Result<()> {
         .open(node.log_file())?;
     while pipe.write(b"\n").is_ok() {}
 
-    // Waits for readiness itself, because the lab would block on the pipe to report an error.
+    // Poll readiness directly, because the test cluster would block on the pipe when it reports an
+    // error.
     cluster.local.node_mut(1).start()?;
     poll_until(STEP_TIMEOUT, "the node is ready", async || {
         let response = cluster.local.node(1).get("/readyz").await;
@@ -46,7 +47,7 @@ async fn stalled_log_blocks_neither_messages_nor_exit() -> Result<()> {
         );
         Ok(())
     };
-    poll_until(STEP_TIMEOUT, "dropped lines", async || {
+    poll_until(STEP_TIMEOUT, "dropped log lines", async || {
         for _ in 0..10 {
             send().await?;
         }
@@ -64,7 +65,7 @@ async fn stalled_log_blocks_neither_messages_nor_exit() -> Result<()> {
     node.overrides_mut().toml = "[cluster]\nshards = 2".to_owned();
     node.start()?;
     ensure!(
-        !with_timeout(STEP_TIMEOUT, "the exit", node.wait())
+        !with_timeout(STEP_TIMEOUT, "the node to exit", node.wait())
             .await??
             .success()
     );

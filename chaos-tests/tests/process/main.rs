@@ -1,7 +1,7 @@
-//! Tests with real node processes on this host, through the client library and the command line.
+//! Tests that drive real node processes on this host through the client library and the CLI.
 //!
-//! The binary under test comes from `ROOST_BIN`; without it every test fails. Tests that take minutes are in `tests/full`,
-//! tests that need root in `tests/root`.
+//! `ROOST_BIN` names the binary under test; without it, every test fails. Tests that take minutes
+//! are in `tests/full`, and tests that require root are in `tests/root`.
 
 mod abuse;
 mod addresses;
@@ -54,7 +54,7 @@ mod xmpp_resumption;
 
 use std::time::Duration;
 
-/// Limit for each step of a test, on a busy machine.
+/// Timeout for each step of a test, long enough for a busy machine.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ANN: &str = "+15550001";

@@ -1,4 +1,4 @@
-//! A client for the terminal.
+//! Interoperability with mcabber, an XMPP client for the terminal.
 
 use std::fs;
 use std::process::Stdio;
@@ -13,8 +13,8 @@ use tokio::process::Command;
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Goal: two people talk, one of them in a terminal with mcabber, which is older than most of XMPP's extensions. Method: mcabber takes
-/// commands from a pipe and writes its conversations into files.
+/// A native client can chat with mcabber, which predates most XMPP extensions. mcabber reads
+/// commands from a pipe, and logs its conversations to files.
 #[tokio::test]
 async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
@@ -41,7 +41,7 @@ async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
         path("commands").display(),
     );
     fs::write(path("settings"), settings)?;
-    // mcabber needs a terminal, and `script` makes one.
+    // mcabber requires a terminal, which `script` provides.
     let client = format!("mcabber -f {}", path("settings").display());
     let _client = Command::new("script")
         .args(["-qec", &client, "/dev/null"])
@@ -51,7 +51,7 @@ async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
         .stdout(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .context("this test needs script")?;
+        .context("this test requires the `script` command")?;
 
     let phone = Client::connect(
         cluster
@@ -59,7 +59,7 @@ async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
             .attach(AttachOptions::default()),
     )?;
     let command = format!("say_to {BOB}@localhost Good evening\n");
-    // A command is lost before the client has logged in.
+    // Retry, because commands are lost until the client has logged in.
     let received = poll_until(STEP_TIMEOUT, "a message of mcabber", async || {
         if path("commands").exists() {
             fs::write(path("commands"), &command)?;
@@ -80,7 +80,7 @@ async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
         .send_all(ANN, "answer", &[response], STEP_TIMEOUT)
         .await?;
     let log = path("log").join(format!("{BOB}@localhost"));
-    poll_until(STEP_TIMEOUT, "the answer in the terminal", async || {
+    poll_until(STEP_TIMEOUT, "the reply in mcabber's log", async || {
         let log = fs::read_to_string(&log).unwrap_or_default();
         Ok(log.contains("The same to you").then_some(()))
     })

@@ -1,4 +1,4 @@
-//! Pictures and other files.
+//! Uploads and downloads of images and other files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,17 +26,17 @@ use crate::command_line::{column, start_with_users};
 use crate::examples::Python;
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
-/// Bytes that do not repeat within a block.
+/// Returns file content that does not repeat within a block.
 pub(crate) fn file_content(bytes: usize) -> Vec<u8> {
     (0..bytes as u64)
         .map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
         .collect()
 }
 
-/// What people send: a photograph and a film.
+/// Directory with sample media: a photo and a video.
 pub(crate) const PHOTOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/photos/");
 
-/// The files of users on the disks of these nodes, each copy counted.
+/// Counts the user files on these nodes' disks, including every copy.
 pub(crate) fn count_copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize> {
     let mut count = 0;
     for k in nodes {
@@ -48,8 +48,8 @@ pub(crate) fn count_copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize
     Ok(count)
 }
 
-/// Goal: the commands of the README do what it says, and no node keeps what everybody has. Method: Ann sends a photograph and a film
-/// while Bob is away; he saves them.
+/// The file commands in the README work as described, and no node retains a file that all
+/// recipients have saved.
 #[tokio::test]
 async fn cli_sends_and_saves_files() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -62,9 +62,9 @@ async fn cli_sends_and_saves_files() -> Result<()> {
     }
     ensure!(
         count_copies(&cluster, &[1])? == 2,
-        "the node has not two files"
+        "expected two files on the node"
     );
-    let directory = saved.to_str().context("the path is no UTF-8")?;
+    let directory = saved.to_str().context("the path is not valid UTF-8")?;
     let listen = [
         "listen", "--as", BOB, "--count", "2", "--save", directory, "--json",
     ];
@@ -78,11 +78,15 @@ async fn cli_sends_and_saves_files() -> Result<()> {
         let is_identical = fs::read(saved.join(name))? == fs::read(format!("{PHOTOS}{name}"))?;
         ensure!(is_identical, "{name} has changed");
     }
-    ensure!(count_copies(&cluster, &[1])? == 0, "the node keeps files");
+    ensure!(
+        count_copies(&cluster, &[1])? == 0,
+        "the node still stores files"
+    );
     cluster.finish().await
 }
 
-/// Goal: a file arrives whole although nodes die while it is uploaded and downloaded, and only the people of the conversation get it.
+/// A file arrives intact even if nodes are killed during its upload and download, and only the
+/// conversation's participants can download it.
 #[tokio::test]
 async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
     const BYTES: usize = 12 << 20;
@@ -137,11 +141,14 @@ async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
     );
 
     let remaining = fs::read_dir(directory.path())?.count();
-    ensure!(remaining == 2, "{remaining} files instead of the two films");
+    ensure!(
+        remaining == 2,
+        "expected two videos, found {remaining} files"
+    );
     cluster.finish().await
 }
 
-/// Kills a node once a transfer has begun, and starts it again.
+/// Kills a node once a transfer has started, and restarts it.
 async fn kill_during_transfer(
     cluster: &mut TestCluster,
     node: u16,
@@ -152,10 +159,10 @@ async fn kill_during_transfer(
     cluster.restart(node).await
 }
 
-/// The answer to a request: status, headers in lower case, and body.
+/// An HTTP response: status, headers with lowercase names, and body.
 type HttpResponse = (u16, BTreeMap<String, String>, Vec<u8>);
 
-/// A request to the first node's port for browsers.
+/// Sends a request to the first node's web port, and returns the response.
 pub(crate) async fn web_request(
     cluster: &TestCluster,
     device: Option<&Credentials>,
@@ -181,7 +188,7 @@ async fn http_request(
     read_response(stream).await.with_context(|| head.to_owned())
 }
 
-/// Sends a request, or only the begin of its body.
+/// Sends a request, possibly with only the start of its body.
 async fn send_request(
     address: &str,
     device: Option<&Credentials>,
@@ -213,7 +220,7 @@ async fn read_response(mut stream: TcpStream) -> Result<HttpResponse> {
     let mut response = Vec::new();
     with_timeout(STEP_TIMEOUT, "an answer", stream.read_to_end(&mut response)).await??;
     let end = response.windows(4).position(|window| window == b"\r\n\r\n");
-    let end = end.context("no answer")?;
+    let end = end.context("incomplete HTTP response")?;
     let text = String::from_utf8_lossy(&response[..end]).into_owned();
     let status = text
         .split(' ')
@@ -231,7 +238,8 @@ async fn read_response(mut stream: TcpStream) -> Result<HttpResponse> {
     ))
 }
 
-/// Goal: wrong requests get the right status and leave nothing behind, and any client of tus.io can upload.
+/// Invalid requests get the correct status and leave nothing behind, and any tus.io client can
+/// upload.
 #[tokio::test]
 async fn rejects_hostile_uploads() -> Result<()> {
     const CONTENT_TYPE: &str = "Content-Type: application/offset+octet-stream";
@@ -269,7 +277,10 @@ async fn rejects_hostile_uploads() -> Result<()> {
     let create =
         "POST /media HTTP/1.1\r\nUpload-Length: 5\r\nUpload-Metadata: filetype dGV4dC9odG1s";
     let (status, headers, _) = web_request(&cluster, device, create, b"").await?;
-    let location = headers.get("location").context("no place")?.clone();
+    let location = headers
+        .get("location")
+        .context("no location header")?
+        .clone();
     ensure!(status == 201, "{status}");
     let patch = |offset: u64| {
         format!("PATCH {location} HTTP/1.1\r\n{CONTENT_TYPE}\r\nUpload-Offset: {offset}")
@@ -285,7 +296,7 @@ async fn rejects_hostile_uploads() -> Result<()> {
         let (status, _, _) = web_request(&cluster, device, &patch(offset), body).await?;
         ensure!(status == expected, "{offset} {body:?}: {status}");
     }
-    // A client that has announced more than it sends.
+    // A range request returns only the requested bytes.
     let range = format!("GET {location} HTTP/1.1\r\nRange: bytes=1-3");
     let (status, headers, body) = web_request(&cluster, device, &range, b"").await?;
     ensure!((status, &body[..]) == (206, b"ell"), "{status} {body:?}");
@@ -305,20 +316,25 @@ async fn rejects_hostile_uploads() -> Result<()> {
     let (status, _, _) =
         web_request(&cluster, device, &format!("GET {location} HTTP/1.1"), b"").await?;
     ensure!(status == 404, "{status}");
-    // An upload that continues after its file was deleted leaves no bytes, because they would count for no user.
+    // An upload that continues after its file was deleted leaves no bytes behind, because they
+    // would be charged to no user.
     let announce = "POST /media HTTP/1.1\r\nUpload-Length: 3000000";
     let (_, headers, _) = web_request(&cluster, device, announce, b"").await?;
-    let location = headers.get("location").context("no place")?;
+    let location = headers.get("location").context("no location header")?;
     let patch = format!(
         "PATCH {location} HTTP/1.1\r\n{CONTENT_TYPE}\r\nUpload-Offset: 0\r\nContent-Length: 3000000"
     );
     let mut upload = send_request(&web_address(&cluster), device, &patch, &[1; 300_000]).await?;
-    poll_until(STEP_TIMEOUT, "two parts of it", async || {
-        let (_, headers, _) =
-            web_request(&cluster, device, &format!("HEAD {location} HTTP/1.1"), b"").await?;
-        let stored = headers.get("upload-offset");
-        Ok(stored.filter(|stored| *stored == "262144").map(drop))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "two parts of the upload to be stored",
+        async || {
+            let (_, headers, _) =
+                web_request(&cluster, device, &format!("HEAD {location} HTTP/1.1"), b"").await?;
+            let stored = headers.get("upload-offset");
+            Ok(stored.filter(|stored| *stored == "262144").map(drop))
+        },
+    )
     .await?;
     let (status, _, _) = web_request(
         &cluster,
@@ -328,7 +344,7 @@ async fn rejects_hostile_uploads() -> Result<()> {
     )
     .await?;
     ensure!(status == 204, "{status}");
-    // The node may answer, and close the connection, before it has everything.
+    // The node may respond and close the connection before it has received everything.
     let _ = upload.write_all(&[1; 2_700_000]).await;
     drop(upload);
     poll_until(STEP_TIMEOUT, "an empty disk", async || {
@@ -352,8 +368,8 @@ async fn rejects_hostile_uploads() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: apps that know only XMPP exchange pictures with native clients. Method: a slot for an upload, and a file of a native client,
-/// which comes as a link.
+/// XMPP-only apps can exchange images with native clients: they upload through a slot, and receive
+/// a native client's file as a link.
 #[tokio::test]
 async fn xmpp_clients_exchange_files() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -424,7 +440,7 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     let mut entries = client.entries();
     let options = SendOptions::default().kind(Kind::File);
     let sending = client.send(BOB, file.encode_to_vec(), options);
-    with_timeout(STEP_TIMEOUT, "the first tick", sending)
+    with_timeout(STEP_TIMEOUT, "capacity to send the message", sending)
         .await??
         .await?;
     let received = app.read_until("</url>").await?;
@@ -439,7 +455,8 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
         "{status} {body:?}"
     );
 
-    // Ann's client saves the app's file. The app may have only the link, and still shows it.
+    // Ann's client saves the app's file. The file must remain available, because the app may have
+    // only the link.
     app.send_raw(&format!(
         "<message type='chat' to='{ANN}@localhost'><body>{link}</body>\
          <x xmlns='jabber:x:oob'><url>{link}</url></x></message>"
@@ -447,19 +464,19 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     .await?;
     let incoming = with_timeout(STEP_TIMEOUT, "a message with a link", entries.next()).await?;
     let Some(Incoming::Delivery(delivery)) = incoming else {
-        anyhow::bail!("not a message: {incoming:?}");
+        anyhow::bail!("expected a message, got {incoming:?}");
     };
     let file = message_file(&delivery.envelope).context("no file")?;
     let account = accounts.login(&ann)?;
     let saved = account.download(BOB, &file, cluster.directory(), |_, _| ());
     ensure!(fs::read(with_timeout(STEP_TIMEOUT, "a download", saved).await??)? == b"hello");
     let (status, _, _) = web_request(&cluster, None, &format!("GET {get} HTTP/1.1"), b"").await?;
-    ensure!(status == 200, "the app's picture is gone: {status}");
+    ensure!(status == 200, "the app's image is missing: {status}");
     client.close().await;
     cluster.finish().await
 }
 
-/// An S3 server on this machine, with a bucket.
+/// A local S3 server with one bucket.
 pub(crate) struct Bucket {
     server: Child,
     address: String,
@@ -492,7 +509,7 @@ impl Bucket {
         Ok(bucket)
     }
 
-    /// The environment variables with which a program finds the server.
+    /// Returns the environment variables that point a process at the server.
     pub(crate) fn env(&self) -> Vec<(String, String)> {
         let variables = [
             ("AWS_ENDPOINT_URL", &*format!("http://{}", self.address)),
@@ -506,7 +523,7 @@ impl Bucket {
             .to_vec()
     }
 
-    /// Gives these variables to all nodes.
+    /// Sets these environment variables for all nodes.
     pub(crate) fn configure(&self, cluster: &mut TestCluster) {
         for k in 1..=cluster.local.nodes().len() as u16 {
             let variables = self
@@ -522,7 +539,7 @@ impl Bucket {
         }
     }
 
-    /// The number of files in the bucket.
+    /// Returns the number of files in the bucket.
     pub(crate) async fn file_count(&self) -> Result<usize> {
         let list = format!("GET /{}?list-type=2&prefix=roost/ HTTP/1.1", Self::NAME);
         let (status, _, listing) = http_request(&self.address, None, &list, b"").await?;
@@ -546,7 +563,7 @@ impl Bucket {
         Ok(())
     }
 
-    /// Pauses the server's process, or lets it continue.
+    /// Pauses or resumes the server process.
     fn set_running(&self, is_running: bool) -> Result<()> {
         let pid = self.server.id().and_then(|pid| Pid::from_raw(pid as i32));
         let signal = if is_running {
@@ -554,18 +571,20 @@ impl Bucket {
         } else {
             Signal::STOP
         };
-        Ok(kill_process(pid.context("the server has ended")?, signal)?)
+        Ok(kill_process(pid.context("the server has exited")?, signal)?)
     }
 }
 
-/// Goal: uploads never wait for the bucket, and no message leads to a file that is lost. While the bucket is down, files that only it
-/// has get 503. Method: Ann uploads a file while the bucket is down, and Bob reads it. When the bucket is up, the file moves there, leaves
-/// the disks, and is read from there. It is deleted there when Bob has saved it.
+/// Uploads never wait for the bucket, and no message refers to a lost file. While the bucket is
+/// down, requests for files stored only there get status 503.
+///
+/// A file uploaded during an outage is readable. Once the bucket is up, the file moves there from
+/// the disks and is served from there, until Bob saves it and it is deleted.
 #[tokio::test]
 async fn files_are_tiered_to_a_bucket() -> Result<()> {
     const BYTES: usize = 9 << 20;
     let bucket = Bucket::start().await?;
-    // Files move every second, and leave the disks after ten.
+    // Files move to the bucket every second, and are deleted from the disks after 10 s.
     let settings = "[storage]\npurge_deadline_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
     let mut cluster = TestCluster::prepare(Setup::nodes(3).toml(settings), |config| config)?;
     bucket.configure(&mut cluster);
@@ -599,11 +618,17 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
         Ok(is_moved.then_some(()))
     })
     .await?;
-    ensure!(is_readable().await?, "the bucket does not give the file");
+    ensure!(
+        is_readable().await?,
+        "the file cannot be read from the bucket"
+    );
 
     bucket.set_running(false)?;
     let (status, _, _) = web_request(&cluster, Some(&bob), &get, b"").await?;
-    ensure!(status == 503, "{status} while the bucket is down");
+    ensure!(
+        status == 503,
+        "got status {status} while the bucket is down"
+    );
     bucket.set_running(true)?;
     let bob = accounts.login(&bob)?;
     let saving = bob.download(ANN, &file, cluster.directory(), |_, _| ());

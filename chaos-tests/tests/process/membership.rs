@@ -1,4 +1,4 @@
-//! Clusters that get more nodes, and lose some for good.
+//! Membership changes: adding nodes, removing them, and losing them permanently.
 
 use std::fs;
 
@@ -13,13 +13,13 @@ use crate::dev::{dev_command, start, wait_for_nodes_to_exit};
 use crate::media::{PHOTOS, count_copies};
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// The nodes as `roost node list --json` shows them.
+/// Returns the nodes as listed by `roost node list --json`.
 async fn list_nodes(cli: &Cli) -> Result<Vec<Value>> {
     let output = cli.run(&["node", "list", "--json"]).await?;
     output.expect(cli::OK)?.json()
 }
 
-/// Waits until these nodes, and no others, are ready, and each shard has three replicas.
+/// Waits until exactly these nodes are ready, and each shard has three replicas.
 async fn wait_for_members(cli: &Cli, names: &[&str], shards: u64) -> Result<()> {
     poll_until(
         STEP_TIMEOUT,
@@ -59,9 +59,9 @@ async fn expect_messages(cli: &Cli, texts: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Goal: a cluster that began as one node becomes safe by itself. Method: `roost dev --nodes 1`, a message to an offline user,
-/// then `roost dev --nodes 3` on the same data. Each shard gets three replicas. No node can be removed then, and the rejection
-/// says why. The first node's directory is deleted, and the other two still have the message.
+/// A single-node cluster replicates automatically when it grows to three nodes. Removing a node is
+/// then rejected with a reason, and a queued message survives the loss of the first node's data
+/// directory.
 #[tokio::test]
 async fn single_node_cluster_grows_to_three() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -96,11 +96,12 @@ async fn single_node_cluster_grows_to_three() -> Result<()> {
         "{}",
         rejected.stderr
     );
-    // SIGKILL of `roost dev` also ends its nodes.
+    // Killing `roost dev` also stops its nodes.
     running.kill().await?;
     wait_for_nodes_to_exit(base_port).await?;
 
-    // The first node's disk is lost. It starts again with an empty one, and waits to take its own place.
+    // The first node loses its disk. It restarts with an empty one, and waits to replace its former
+    // self.
     fs::remove_dir_all(data_dir.join("node-1"))?;
     let running = dev_command(&data_dir, base_port, &[])?.spawn()?;
     expect_messages(&cli, &["to one node"]).await?;
@@ -108,12 +109,14 @@ async fn single_node_cluster_grows_to_three() -> Result<()> {
     wait_for_nodes_to_exit(base_port).await
 }
 
-/// Goal: nodes join and leave while a user is away, and nothing is lost. Method: three nodes; a message and a photograph; a fourth
-/// node joins and gets replicas; node 1, which founded the cluster, is removed. It has left only when the other three have the
-/// photograph. Its process is killed, and the messages arrive. The removed node's old disk is rejected.
+/// Nodes join and leave while a user is offline, and nothing is lost.
+///
+/// A fourth node joins and receives replicas, and then bootstrap node 1 is removed. The removal
+/// completes only once the other three nodes have the queued photo. The removed node cannot rejoin
+/// with its old disk.
 #[tokio::test]
 async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
-    // Nodes look every second where files belong, not every minute.
+    // Make the nodes reconcile file placement every second instead of every minute.
     let setup = Setup::nodes(4).shards(4).exclusive();
     let setup = setup.toml("[storage]\npurge_deadline_ms = 60000");
     let mut cluster = TestCluster::prepare(setup, |config| config.bootstrap_nodes(3))?;
@@ -143,10 +146,14 @@ async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
     ensure!(removed.stdout.contains("has left"), "{}", removed.stdout);
     let copies = count_copies(&cluster, &[2, 3, 4])?;
     ensure!(copies == 3, "{copies} copies of the photograph");
-    poll_until(STEP_TIMEOUT, "the removed node says so", async || {
-        let response = cluster.local.node(1).get("/readyz").await?;
-        Ok(response.body.contains("has left the cluster").then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the removed node to report its removal",
+        async || {
+            let response = cluster.local.node(1).get("/readyz").await?;
+            Ok(response.body.contains("has left the cluster").then_some(()))
+        },
+    )
     .await?;
     cluster.kill(1).await?;
     wait_for_members(&cli, &["node-2", "node-3", "node-4"], 4).await?;
@@ -161,13 +168,15 @@ async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
     cluster.finish().await
 }
 
-/// The texts of the messages that a phone receives, up to this one.
+/// Receives messages up to the one with the text `last`, and returns their texts.
 async fn receive(phone: &Client, last: &str) -> Result<Vec<String>> {
     let receive = async {
         let mut texts = Vec::new();
         while texts.last().is_none_or(|text| text != last) {
             let incoming = phone.entries().next().await;
-            if let Incoming::Delivery(delivery) = incoming.context("the phone's client ended")? {
+            if let Incoming::Delivery(delivery) =
+                incoming.context("the phone's client has stopped")?
+            {
                 phone.ack(delivery.cursor());
                 texts.push(String::from_utf8(delivery.envelope.body.to_vec())?);
             }
@@ -177,10 +186,13 @@ async fn receive(phone: &Client, last: &str) -> Result<Vec<String>> {
     with_timeout(STEP_TIMEOUT, last, receive).await?
 }
 
-/// Goal: after the loss of most disks the cluster continues with what is left, but only if an administrator says so, and nothing that is
-/// sent later is lost. Method: three nodes. Bob's phone is away. His tablet has a message that node 1 lacks, and the other two nodes
-/// lose their disks. Recovery is rejected until the lost nodes are named, and rejected if a named node runs. The phone gets the message
-/// that has waited, both get all new ones, and the lost disks stay out.
+/// After losing most disks, the cluster continues with the remaining data, but only on an
+/// administrator's command, and loses nothing that is sent later.
+///
+/// Bob's phone is offline, and Bob's tablet has a message that node 1 lacks when the other two
+/// nodes are lost. Recovery is rejected unless the lost nodes are named, or if a named node is
+/// running. Afterwards, the phone receives the queued message, both devices receive all new ones,
+/// and the lost nodes cannot rejoin.
 #[tokio::test]
 async fn recovers_from_losing_a_majority() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(2).exclusive()).await?;
@@ -246,8 +258,8 @@ async fn recovers_from_losing_a_majority() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: if most nodes run again without their stores, `shard recover` says what to do, and that
-/// advice works.
+/// If most nodes are running again without their stores, `shard recover` prints what to do, and
+/// that advice works.
 #[tokio::test]
 async fn running_nodes_without_stores_do_not_form_a_quorum() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(1)).await?;

@@ -1,7 +1,7 @@
-//! A node behind real nginx and HAProxy, with the configurations in `deploy/`.
+//! A node behind real nginx and HAProxy processes, using the configurations in `deploy/`.
 //!
-//! Clients connect from different loopback addresses. A second PIN for one number is rejected only
-//! if it is requested from the same address, which shows the address that the node sees.
+//! Clients connect from different loopback addresses. A second PIN request for the same number is
+//! rejected only if it comes from the same address, which reveals the address that the node sees.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -31,14 +31,14 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const PUBLIC_URL: &str = "https://example.com/chat";
 
-/// The source addresses of three requests for a PIN, and whether each is granted.
+/// Source addresses of three PIN requests, and whether each is granted.
 const PIN_REQUESTS: [([u8; 4], bool); 3] = [
     ([127, 0, 0, 2], true),
     ([127, 0, 0, 2], false),
     ([127, 0, 0, 3], true),
 ];
 
-/// Goal: `deploy/nginx.conf` carries every protocol that it lists, with the clients' addresses.
+/// `deploy/nginx.conf` proxies every protocol that it lists, and preserves client addresses.
 #[tokio::test]
 async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
     let deployment = Deployment::start("nginx.conf", Setup::nodes(1)).await?;
@@ -65,8 +65,8 @@ async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
     deployment.cluster.finish().await
 }
 
-/// Goal: the same for `deploy/haproxy.cfg`. The canary still reaches its node, although the client
-/// port requires a PROXY protocol header from loopback.
+/// `deploy/haproxy.cfg` proxies every protocol, and preserves client addresses. The canary still
+/// reaches its node, although the client port requires a PROXY protocol header from loopback.
 #[tokio::test]
 async fn haproxy_forwards_tcp_and_reports_client_addresses() -> Result<()> {
     let deployment = Deployment::start("haproxy.cfg", Setup::nodes(1).tls()).await?;
@@ -102,7 +102,7 @@ async fn haproxy_forwards_tcp_and_reports_client_addresses() -> Result<()> {
 /// A node, and the addresses of the proxy in front of it.
 struct Deployment {
     cluster: TestCluster,
-    /// The proxy's configuration as shipped.
+    /// The unmodified proxy configuration from `deploy/`.
     bundled_config: String,
     certificate: PathBuf,
     web: SocketAddr,
@@ -146,7 +146,8 @@ impl Deployment {
         })
     }
 
-    /// Writes the shipped configuration with this test's addresses, and further `replacements`.
+    /// Writes the bundled configuration with this test's addresses and the additional
+    /// `replacements`.
     fn write_config(&self, replacements: &[(&str, &str)]) -> Result<PathBuf> {
         let node = self.cluster.local.node(1);
         let node_web = node
@@ -177,7 +178,7 @@ impl Deployment {
         for (original, replacement) in replacements {
             ensure!(
                 text.contains(original),
-                "the configuration has no {original}"
+                "the configuration does not contain {original}"
             );
             text = text.replace(original, replacement);
         }
@@ -189,8 +190,9 @@ impl Deployment {
     /// Starts the proxy and waits until it listens.
     async fn spawn(&self, command: &mut Command) -> Result<Child> {
         let proxy = command.kill_on_drop(true).spawn();
-        let mut proxy = proxy.context("this test needs nginx and HAProxy; see CONTRIBUTING.md")?;
-        poll_until(STEP_TIMEOUT, "the proxy's ports", async || {
+        let mut proxy =
+            proxy.context("this test requires nginx and HAProxy; see CONTRIBUTING.md")?;
+        poll_until(STEP_TIMEOUT, "the proxy to listen", async || {
             ensure!(proxy.try_wait()?.is_none(), "the proxy has exited");
             let (web, grpc, xmpps) = (self.web, self.grpc, self.xmpps);
             let connect = TcpStream::connect;
@@ -263,13 +265,14 @@ impl Deployment {
             let response = self.https([127, 0, 0, 2], request, headers, &[]).await?;
             ensure!(
                 response.contains(expected),
-                "{request}: no {expected} in {response}"
+                "{request}: {expected} not found in {response}"
             );
         }
         Ok(())
     }
 
-    /// Over HTTP, each request also carries another forged `X-Forwarded-For`.
+    /// Checks that the node sees each client's real address. Each HTTP request also has a different
+    /// forged `X-Forwarded-For` header.
     async fn check_client_addresses(&self) -> Result<()> {
         for (k, (source, is_granted)) in (1..).zip(PIN_REQUESTS) {
             let accounts = self.accounts(relay(source, self.grpc).await?)?;
@@ -309,7 +312,7 @@ impl Deployment {
         Ok(accounts.trust(Trust::File(self.certificate.clone())))
     }
 
-    /// Sends a request from the address `source`, and returns the response in lower case.
+    /// Sends a request from the address `source`, and returns the response in lowercase.
     async fn https(
         &self,
         source: [u8; 4],

@@ -1,4 +1,4 @@
-//! Phones that sleep, and are woken through a push service.
+//! Push notifications for offline devices.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
@@ -16,15 +16,16 @@ async fn send_to_bob(ann: &Client, urgent: bool) -> Result<SendResult> {
     };
     let response = with_timeout(
         STEP_TIMEOUT,
-        "the first tick",
+        "capacity to send a message",
         ann.send(BOB, "Are you there?", options),
     )
     .await??;
     Ok(response.await?)
 }
 
-/// Goal: a phone that sleeps is woken once, gets its messages, and is woken again for the next one, also if the push service fails for a
-/// while. Method: a webhook that rejects the first calls. An urgent message at the end shows that there was no other wake-up before it.
+/// An offline device gets one push notification, fetches its messages, and gets another for the
+/// next message, even if the push service fails for a while. A final urgent message proves that no
+/// extra notification preceded it.
 #[tokio::test]
 async fn offline_device_receives_push_notifications() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -68,19 +69,19 @@ async fn offline_device_receives_push_notifications() -> Result<()> {
     let mut entries = phone.entries();
     for _ in 0..2 {
         let entry = with_timeout(STEP_TIMEOUT, "a message", entries.next()).await?;
-        let cursor = entry.context("the client has ended")?.cursor();
+        let cursor = entry.context("the client has stopped")?.cursor();
         phone.ack(cursor);
-        with_timeout(STEP_TIMEOUT, "the commit of an ack", phone.acked(cursor)).await??;
+        with_timeout(STEP_TIMEOUT, "the ack to be committed", phone.acked(cursor)).await??;
     }
     for response in [first, second] {
         let delivered = ann.wait_status(&response, Status::Delivered);
-        with_timeout(STEP_TIMEOUT, "the second tick", delivered).await??;
+        with_timeout(STEP_TIMEOUT, "the delivery receipt", delivered).await??;
     }
     phone.close().await;
 
     send_to_bob(&ann, false).await?;
     ensure!(
-        with_timeout(STEP_TIMEOUT, "the next wake-up", sink.next_push()).await?
+        with_timeout(STEP_TIMEOUT, "the next push notification", sink.next_push()).await?
             == notification(false)
     );
     send_to_bob(&ann, false).await?;

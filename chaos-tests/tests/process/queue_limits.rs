@@ -1,4 +1,4 @@
-//! Bounds of queues: what is rejected, and how the conversation continues afterwards.
+//! Queue limits: which messages are rejected, and how the conversation continues afterwards.
 
 use anyhow::{Result, bail, ensure};
 use futures::future::try_join_all;
@@ -34,10 +34,9 @@ fn seqs(responses: &[SendResult]) -> Vec<u64> {
     message_refs.map(|message_ref| message_ref.seq).collect()
 }
 
-/// Goal: when a sender's share of a queue is used up within a pipeline, each further message gets its own final rejection.
-/// Messages of another sender are accepted. Once there is room, the same client's next messages continue in order. Method: a
-/// bound of 50, a pipeline of 80, a message of another user, an acknowledgement, 20 more messages, and a retry of a rejected
-/// message, which gets the same answer.
+/// If a sender exhausts its share of a queue in the middle of a pipeline, each further message gets
+/// its own permanent rejection, which a retry repeats. Other senders are unaffected. Once there is
+/// capacity, the same client's next messages are accepted in order.
 #[tokio::test]
 async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
     let toml = format!("[queue]\nentries_max = {QUEUE_ENTRIES_MAX}\n");
@@ -86,8 +85,8 @@ async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a device that stays offline does not block messages, and is told what it has missed when it comes back. Method: a
-/// bound of 50; a phone that receives 200 messages as they arrive, and a tablet that listens only afterwards.
+/// A device that stays offline does not block messages to the user's other device, and is notified
+/// of the entries it missed when it reconnects.
 #[tokio::test]
 async fn abandoned_device_does_not_block_the_queue() -> Result<()> {
     let toml = format!("[queue]\nentries_max = {QUEUE_ENTRIES_MAX}\n");
@@ -113,7 +112,7 @@ async fn abandoned_device_does_not_block_the_queue() -> Result<()> {
     let tablet_listener =
         RecordingClient::listen(&cluster.history, cluster.client_options(&tablet), None)?;
     let Some(Incoming::Skipped { first: 1, last, .. }) = tablet_listener.next().await else {
-        bail!("the tablet is not told that it has missed the first messages");
+        bail!("the tablet was not notified that it missed the first messages");
     };
     ensure!(
         (170..180).contains(&last),

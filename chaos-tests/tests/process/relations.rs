@@ -17,18 +17,18 @@ const REACTIONS: &str = "xmlns='urn:xmpp:reactions:0'";
 const REPLIES: &str = "xmlns='urn:xmpp:reply:0'";
 const RETRACTIONS: &str = "xmlns='urn:xmpp:message-retract:1'";
 
-/// A native client and an XMPP app that write to each other, or to one group.
+/// A native client and an XMPP app that chat with each other, directly or in a group.
 struct Pair {
     app: XmppClient,
     native: Client,
     entries: Entries,
-    /// Where the native client writes to, and the attributes of the app's messages.
+    /// The recipient of the native client's messages, and the attributes of the app's messages.
     chat: String,
     attributes: String,
 }
 
 impl Pair {
-    /// Sends from the app, and returns the next message that the native client gets.
+    /// Sends from the app, and returns the next message that the native client receives.
     async fn send_from_app(&mut self, id: &str, content: &str) -> Result<Delivery> {
         let message = format!("<message {} id='{id}'>{content}</message>", self.attributes);
         self.app.send_raw(&message).await?;
@@ -38,13 +38,14 @@ impl Pair {
     async fn next_delivery(&mut self) -> Result<Delivery> {
         loop {
             let next = with_timeout(STEP_TIMEOUT, "a message", self.entries.next()).await?;
-            if let Incoming::Delivery(delivery) = next.context("the client has ended")? {
+            if let Incoming::Delivery(delivery) = next.context("the client has stopped")? {
                 return Ok(delivery);
             }
         }
     }
 
-    /// Sends from the native client, and returns the message's place once the app has got `expected`.
+    /// Sends from the native client, and returns the message ref once the app has received
+    /// `expected`.
     async fn send_from_native(
         &mut self,
         text: &'static str,
@@ -107,8 +108,10 @@ async fn open_stream(
     Ok(app)
 }
 
-/// Goal: replies, reactions, edits and deletions pass between XMPP apps and native clients. Method: Ann's app corrects a message before
-/// it is accepted, while Bob is away. Her next stream goes on with Bob's native client, with her phone, and in a group that she owns.
+/// Replies, reactions, edits and deletions are translated between XMPP apps and native clients.
+///
+/// Ann's app corrects a message before it is accepted, while Bob is offline. Its next stream then
+/// interacts with Bob's native client, with Ann's phone, and in a group that Ann owns.
 #[tokio::test]
 async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -170,7 +173,8 @@ async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()
     cluster.finish().await
 }
 
-/// `a1` is the place of a message that the app has sent in its earlier stream.
+/// Checks relations in a direct chat. `a1` refers to a message that the app sent on its earlier
+/// stream.
 async fn check_direct_chat(pair: &mut Pair, a1: Cursor) -> Result<()> {
     let plain = SendOptions::default;
     send(&pair.native, ANN, "garbage", plain().kind(Kind::Data)).await?;
@@ -219,7 +223,7 @@ async fn check_room(pair: &mut Pair) -> Result<()> {
     pair.app.read_until("<subject/>").await?;
     pair.attributes = format!("type='groupchat' to='{room}'");
     let g1 = pair.send_from_app("g1", "<body>Cofee?</body>").await?;
-    let g1 = g1.envelope.message_ref.context("no place")?.into();
+    let g1 = g1.envelope.message_ref.context("no message ref")?.into();
     let correction = format!("<body>Coffee?</body><replace {CORRECTIONS} id='g1'/>");
     check_delivery(
         &pair.send_from_app("g2", &correction).await?,

@@ -1,4 +1,4 @@
-//! A rolling restart: every node in turn is stopped and started again under load.
+//! Rolling restart: each node in turn is stopped and restarted under load.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,27 +15,27 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::{BOB, CAROL, STEP_TIMEOUT};
 
 const SENDERS: [&str; 3] = ["+15550011", "+15550012", "+15550013"];
-/// Pause between two messages of a sender to one recipient: a steady load without a huge history.
+/// Interval between a sender's messages, which gives a steady load without a huge history.
 const SEND_INTERVAL: Duration = Duration::from_millis(5);
-/// The 10 s that a node may take to drain, plus the time that a process takes to end on a busy machine.
+/// Time allowed for a node to stop: 10 s to drain, plus the time to exit on a busy machine.
 pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// Messages that must be accepted while all nodes run, before each stop and after the last one.
+/// Number of messages that must be accepted with all nodes up, before each stop and after the last
+/// one.
 pub(crate) const MESSAGES_BETWEEN_RESTARTS: usize = 300;
 const MESSAGES_PER_ACK: usize = 50;
-/// The reason that a drained session gets.
+/// Disconnect reason for a drained session.
 const DRAIN_REASON: &str = "REDIRECT";
 
-/// A sender's load on the cluster, until the test is over.
+/// The senders' load on the cluster, which runs until it is stopped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Load {
     accepted: watch::Sender<usize>,
     is_stopped: watch::Sender<bool>,
 }
 
-/// Goal: a rolling restart of the whole cluster loses and duplicates no message, and clients see only a reconnect. Method:
-/// three senders and two listeners that may use any node. SIGTERM to each node in turn, start it again, wait until it is
-/// ready. Every call of the client library must succeed, each node must end within its grace period without an error, and
-/// its clients must be told to connect elsewhere and do so.
+/// A rolling restart neither loses nor duplicates messages, and clients see only a reconnect. Every
+/// client library call must succeed, each node must exit cleanly within its grace period, and its
+/// clients must be redirected to another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restart_causes_only_a_reconnect() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
@@ -60,7 +60,7 @@ async fn rolling_restart_causes_only_a_reconnect() -> Result<()> {
             RecordingClient::listen(&cluster.history, cluster.client_options(device), None)?;
         receiving.push(receive(client, total.subscribe()));
     }
-    // One client per node, which must leave only when it is told to.
+    // One client per node, which must disconnect only when redirected.
     let mut pinned = Vec::new();
     for k in 1..=3 {
         let user = format!("+1555002{k}");
@@ -95,7 +95,8 @@ async fn rolling_restart_causes_only_a_reconnect() -> Result<()> {
     cluster.finish().await
 }
 
-/// Stops a node with SIGTERM and starts it again. Its client must be told to connect elsewhere, and do so at once.
+/// Stops a node with SIGTERM and restarts it. Its client must be redirected and immediately connect
+/// to another node.
 async fn restart(cluster: &mut TestCluster, k: u16, pinned: &RecordingClient) -> Result<()> {
     pinned.client().ready().await?;
     let mut events = pinned.client().events();
@@ -105,9 +106,9 @@ async fn restart(cluster: &mut TestCluster, k: u16, pinned: &RecordingClient) ->
     let reconnect = async {
         let mut reason = String::new();
         loop {
-            match events.next().await.context("the client has ended")?? {
+            match events.next().await.context("the client has stopped")?? {
                 Event::Disconnected { reason: cause } if reason.is_empty() => reason = cause,
-                // The event of the first connection may still be on its way.
+                // The event for the first connection may still be in flight.
                 Event::Connected { node } if !reason.is_empty() => {
                     return Ok::<_, anyhow::Error>((reason, node));
                 }
@@ -124,29 +125,29 @@ async fn restart(cluster: &mut TestCluster, k: u16, pinned: &RecordingClient) ->
     let (reason, new_node) = reconnect??;
     ensure!(
         reason.contains(DRAIN_REASON),
-        "not told to go elsewhere: {reason}"
+        "the client was not redirected: {reason}"
     );
-    ensure!(new_node != name, "the client came back to {name}");
+    ensure!(new_node != name, "the client reconnected to {name}");
     cluster.restart(k).await
 }
 
 impl Load {
-    /// Waits until this many more messages are accepted.
+    /// Waits until `count` more messages have been accepted.
     pub(crate) async fn wait_accepted(&self, count: usize) -> Result<()> {
         let mut accepted = self.accepted.subscribe();
         let target = *accepted.borrow() + count;
         let reached = accepted.wait_for(|accepted| *accepted >= target);
-        with_timeout(STEP_TIMEOUT, "messages that are accepted", reached).await??;
+        with_timeout(STEP_TIMEOUT, "more accepted messages", reached).await??;
         Ok(())
     }
 
-    /// Ends the load.
+    /// Stops the load.
     pub(crate) fn stop(&self) {
         self.is_stopped.send_replace(true);
     }
 
-    /// Sends to both recipients at a steady pace until the test is over. Every message must be accepted. Returns the number
-    /// sent to each.
+    /// Sends to both recipients at a steady rate until the load is stopped. Every message must be
+    /// accepted. Returns the number sent to each recipient.
     pub(crate) async fn send(self, client: RecordingClient) -> Result<[usize; 2]> {
         let mut ticker = interval(SEND_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -174,8 +175,8 @@ impl Load {
     }
 }
 
-/// Receives every message once, until the number equals that of the accepted messages for this user, which is known at the
-/// end.
+/// Receives each message exactly once, until the count reaches `total`, which is set when the load
+/// stops.
 pub(crate) async fn receive(
     client: RecordingClient,
     mut total: watch::Receiver<Option<usize>>,
@@ -188,9 +189,9 @@ pub(crate) async fn receive(
         }
         tokio::select! {
             incoming = client.next() => {
-                let incoming = incoming.context("the client has ended")?;
+                let incoming = incoming.context("the client has stopped")?;
                 let Incoming::Delivery(delivery) = incoming else {
-                    anyhow::bail!("not a message: {incoming:?}");
+                    anyhow::bail!("expected a message, got {incoming:?}");
                 };
                 ensure!(seen.insert(delivery.cursor()), "received twice: {:?}", delivery.cursor());
                 if seen.len() % MESSAGES_PER_ACK == 0 {

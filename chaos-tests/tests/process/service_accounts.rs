@@ -1,4 +1,5 @@
-//! An app's users log in with its tokens, and its programs write and answer, as `docs/APPS.md` says.
+//! Token login for an app's users, and the HTTP API and webhooks for its service accounts, as
+//! described in `docs/APPS.md`.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -21,7 +22,7 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 const LOOPBACK_URL: &str = "http://127.0.0.1";
 const ALLOW_LOOPBACK: &str = "[app]\nprivate_hosts = ['127.0.0.1']";
 
-/// Runs `roost account` with these words, expects this exit code, and returns what it prints.
+/// Runs `roost account` with these arguments, expects this exit code, and returns its stdout.
 async fn run_account_command(cluster: &TestCluster, args: &str, code: i32) -> Result<String> {
     let args: Vec<&str> = ["account"].into_iter().chain(args.split(' ')).collect();
     let output = Cli::new(&cluster.local, cluster.directory())?
@@ -30,7 +31,7 @@ async fn run_account_command(cluster: &TestCluster, args: &str, code: i32) -> Re
     Ok(output.expect(code)?.stdout.trim().to_owned())
 }
 
-/// Returns the webhook's secret.
+/// Sets a service account's webhook, and returns the webhook's secret.
 async fn set_webhook(cluster: &TestCluster, service: &str, url: &str) -> Result<String> {
     run_account_command(cluster, &format!("webhook {service} {url}"), cli::OK).await
 }
@@ -40,7 +41,7 @@ async fn api_client<'a>(cluster: &'a TestCluster, args: &str) -> Result<Api<'a>>
     Ok(Api(cluster, token))
 }
 
-/// Logs in at node `k`, with a device whose name and key follow from `device`.
+/// Logs in on node `k` with a device whose name and key are derived from `device`.
 async fn log_in(
     cluster: &TestCluster,
     k: u16,
@@ -53,7 +54,7 @@ async fn log_in(
         key: vec![device; 32].into(),
     };
     let mut accounts = AccountsClient::connect(cluster.local.node(k).client_url()).await?;
-    poll_until(STEP_TIMEOUT, "the answer to a login", async || {
+    poll_until(STEP_TIMEOUT, "the login response", async || {
         Ok(match accounts.token_login(request.clone()).await {
             Ok(added) => Some(Ok(Credentials {
                 device: added.get_ref().device,
@@ -77,11 +78,11 @@ fn listen(cluster: &TestCluster, device: &Credentials) -> Result<Client> {
     Ok(Client::connect(options)?)
 }
 
-/// The next message, with its cursor.
+/// Returns the text and cursor of the next message.
 async fn receive(client: &Client) -> Result<(String, roost_client::Cursor)> {
     loop {
         let incoming = with_timeout(STEP_TIMEOUT, "a message", client.entries().next()).await?;
-        match incoming.context("the client has ended")? {
+        match incoming.context("the client has stopped")? {
             Incoming::Delivery(it) => {
                 return Ok((String::from_utf8(it.envelope.body.to_vec())?, it.cursor()));
             }
@@ -91,7 +92,7 @@ async fn receive(client: &Client) -> Result<(String, roost_client::Cursor)> {
     }
 }
 
-/// Sends each of these numbers as a text, and returns the last answer.
+/// Sends each of these numbers as a message, and returns the last response.
 async fn send_numbers(client: &Client, to: &str, numbers: Range<usize>) -> Result<SendResult> {
     let mut sent = Vec::new();
     for number in numbers {
@@ -99,7 +100,7 @@ async fn send_numbers(client: &Client, to: &str, numbers: Range<usize>) -> Resul
         sent.push(client.send(to, text, SendOptions::default()).await?);
     }
     let responses = futures::future::try_join_all(sent);
-    let mut responses = with_timeout(STEP_TIMEOUT, "the first ticks", responses).await??;
+    let mut responses = with_timeout(STEP_TIMEOUT, "the send responses", responses).await??;
     ensure!(
         responses.iter().all(SendResult::is_accepted),
         "{responses:?}"
@@ -107,7 +108,7 @@ async fn send_numbers(client: &Client, to: &str, numbers: Range<usize>) -> Resul
     responses.pop().context("no numbers")
 }
 
-/// As [`TestCluster::pass`], with further secrets.
+/// Like [`TestCluster::finish`], but also checks that no log contains these secrets.
 async fn finish(cluster: TestCluster, secrets: &[&str]) -> Result<()> {
     for node in cluster.local.nodes() {
         let log = cluster.log(node.number())?;
@@ -117,7 +118,8 @@ async fn finish(cluster: TestCluster, secrets: &[&str]) -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: only a fresh token of the app adds a device, and only one, whichever node it is shown to.
+/// Only a fresh app token adds a device, and it adds only one, regardless of which node receives
+/// it.
 #[tokio::test]
 async fn app_token_adds_exactly_one_device() -> Result<()> {
     const ID: &str = "Ann@example.com";
@@ -178,7 +180,8 @@ async fn app_token_adds_exactly_one_device() -> Result<()> {
     finish(cluster, &[&token, &service_token, ID, &ann.user]).await
 }
 
-/// Goal: a token of a service does what its rights say until it is withdrawn, and a repeated call is harmless at any node.
+/// A service account token grants exactly its scopes until it is revoked, and calls are idempotent
+/// on every node.
 #[tokio::test]
 async fn service_token_is_limited_to_its_scopes() -> Result<()> {
     const SEND: &str = "POST messages";
@@ -245,12 +248,13 @@ async fn service_token_is_limited_to_its_scopes() -> Result<()> {
     finish(cluster, &tokens.each_ref().map(String::as_str)).await
 }
 
-/// The messages that a webhook has got, each once, by chat.
+/// The deduplicated messages that a webhook has received, by chat.
 #[derive(Default)]
 struct WebhookLog(HashMap<String, Vec<Value>>);
 
 impl WebhookLog {
-    /// Takes the next call. It may begin with messages that came before, with the same ids and in the same order.
+    /// Accepts the next call. It may start with redelivered messages, which must have the same IDs
+    /// and order.
     async fn next_call(&mut self, webhook: &Webhook) -> Result<Call> {
         let call = webhook.next().await?;
         let chat = call.messages[0]["chat"].as_str().context("no chat")?;
@@ -258,14 +262,17 @@ impl WebhookLog {
         let first = seen.iter().position(|it| *it == call.messages[0]);
         for (index, message) in (first.unwrap_or(seen.len())..).zip(&call.messages) {
             match seen.get(index) {
-                Some(before) => ensure!(before == message, "{message}, and before {before}"),
+                Some(before) => ensure!(
+                    before == message,
+                    "redelivered {message} differs from {before}"
+                ),
                 None => seen.push(message.clone()),
             }
         }
         Ok(call)
     }
 
-    /// Lets the bot answer all further calls. Returns only with an error.
+    /// Forwards all further calls to the bot. Returns only on error.
     async fn serve(&mut self, webhook: &Webhook, bot: &Bot) -> Result<()> {
         loop {
             let call = self.next_call(webhook).await?;
@@ -275,9 +282,12 @@ impl WebhookLog {
     }
 }
 
-/// Goal: a program gets every message at least once, repeated only with the same id and never out of order, and each reply is sent once.
-/// Method: the test stands between the nodes and the README's bot. It kills the calling node amid the replies, then the next one before it
-/// has the answer, and then the bot. Meanwhile another program of the same shard never answers.
+/// A bot receives every message at least once and in order, redeliveries have the same ID, and each
+/// reply is sent once.
+///
+/// The test proxies between the nodes and the README's bot. It kills the calling node while it
+/// sends the replies, then the next node before it receives the response, and then the bot.
+/// Meanwhile, another bot on the same shard never responds.
 #[tokio::test]
 async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()> {
     const BEFORE: usize = 80;
@@ -321,7 +331,7 @@ async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()
     let forged = call.request.replace("\"bot\"", "\"bat\"");
     ensure!(
         bot.request(&forged).await.is_err(),
-        "the bot checks nothing"
+        "the bot accepted a forged call"
     );
     bot.process.kill().await?;
     drop(call);
@@ -348,8 +358,8 @@ async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()
     finish(cluster, &[&secret, "You said"]).await
 }
 
-/// Goal: a program that is too slow for 100 messages makes progress. Method: it fails the first call. Senders then see their messages
-/// as read.
+/// A bot that is too slow for 100 messages still makes progress, because the batch shrinks after a
+/// failed call. Senders then see their messages as read.
 #[tokio::test]
 async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
@@ -366,7 +376,7 @@ async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
     }
     with_timeout(
         STEP_TIMEOUT,
-        "the last tick",
+        "the read receipt",
         ann.wait_status(&last, Status::Read),
     )
     .await??;
@@ -374,8 +384,8 @@ async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
     cluster.finish().await
 }
 
-/// Method: the program never answers Ann's first call, and more than a session's usual window of her
-/// messages wait ahead of Bob's.
+/// The bot never responds to Ann's first call, and more than a regular session window of Ann's
+/// messages is queued ahead of Bob's.
 #[tokio::test]
 async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
@@ -392,7 +402,7 @@ async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
             break call;
         }
         stuck.push(call);
-        ensure!(stuck.len() < 5, "only Ann's messages come");
+        ensure!(stuck.len() < 5, "only Ann's messages arrive");
     };
     let reply = json!({"replies": [{"message": call.messages[0]["id"], "text": "Hello"}]});
     call.respond("200 OK", &reply.to_string()).await;
@@ -423,7 +433,7 @@ async fn edits_reactions_and_deletions_reference_the_original() -> Result<()> {
         let message_ref = send_numbers(&ann, to, 0..1)
             .await?
             .message_ref
-            .context("no place")?;
+            .context("no message ref")?;
         let original = next().await?;
         for relation in [Relation::Edit, Relation::Reaction, Relation::Deletion] {
             let body = if relation == Relation::Deletion {
@@ -441,8 +451,9 @@ async fn edits_reactions_and_deletions_reference_the_original() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a user cannot stop a bot by making it write to a large group. Method: the first reply there uses up the rate for two minutes. The
-/// second one is left out, and the reply to another chat is sent.
+/// A user cannot stall a bot by making it send to a large group. The first reply to the group
+/// exhausts the rate limit for two minutes. The second is dropped, and the reply to another chat is
+/// sent.
 #[tokio::test]
 async fn expensive_group_does_not_block_other_chats() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(1).toml(ALLOW_LOOPBACK), |config| config)?;
@@ -484,7 +495,8 @@ async fn expensive_group_does_not_block_other_chats() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a webhook reaches no private host that the settings do not name: not by its address, by a name, or by a redirect.
+/// A webhook cannot reach a private host that the settings do not allow, whether by IP address, by
+/// hostname, or through a redirect.
 #[tokio::test]
 async fn webhook_cannot_reach_private_hosts() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
@@ -497,7 +509,7 @@ async fn webhook_cannot_reach_private_hosts() -> Result<()> {
     let ann = listen(&cluster, &cluster.add_device(ANN, "phone").await?)?;
     send_numbers(&ann, "bot", 0..1).await?;
     let has_failed = async || Ok(cluster.log(1)?.find("needs https:// and a public address"));
-    poll_until(STEP_TIMEOUT, "the rejection of the name", has_failed).await?;
+    poll_until(STEP_TIMEOUT, "the rejection of the hostname", has_failed).await?;
 
     set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
     let redirect = format!(

@@ -1,4 +1,4 @@
-//! Settings that change while a node runs, and those that never do.
+//! Settings that can be reloaded at runtime, and settings that are immutable.
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli;
@@ -7,7 +7,7 @@ use roost_client::{Client, Code, SendOptions};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Gives node 1 these settings, and waits until its log has this text.
+/// Reloads node 1 with these settings, and waits until its log contains `logged`.
 async fn reload(cluster: &mut TestCluster, toml: &str, logged: &str) -> Result<()> {
     let node = cluster.local.node_mut(1);
     toml.clone_into(&mut node.overrides_mut().toml);
@@ -18,12 +18,12 @@ async fn reload(cluster: &mut TestCluster, toml: &str, logged: &str) -> Result<(
     .await
 }
 
-/// Goal: limits, rates and the log's filter change for a session that is open, a file with an error changes nothing, and the operator hears
-/// what needs a restart.
+/// Reloaded limits, rates and log filter apply to open sessions, an invalid file changes nothing,
+/// and the operator is warned about settings that require a restart.
 #[tokio::test]
 async fn sighup_reloads_settings_atomically() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(1).shards(2), |config| config)?;
-    // These would override the file.
+    // The environment variables would override the file.
     cluster.local.node_mut(1).overrides_mut().env.clear();
     cluster.restart(1).await?;
     let ann = Client::connect(cluster.client_options(&cluster.add_device(ANN, "phone").await?))?;
@@ -58,10 +58,13 @@ async fn sighup_reloads_settings_atomically() -> Result<()> {
         "a wrong type",
     )
     .await?;
-    ensure!(!cluster.log(1)?.contains("secret"), "a token is in the log");
+    ensure!(
+        !cluster.log(1)?.contains("secret"),
+        "the log contains a token"
+    );
     ensure!(
         rejection(BOB).await?.is_none(),
-        "a part of rejected settings applies"
+        "rejected settings were partially applied"
     );
 
     let restart_warning = "only with a restart: raft.election_timeout_ms";
@@ -82,7 +85,7 @@ async fn sighup_reloads_settings_atomically() -> Result<()> {
     reload(&mut cluster, slow, "no longer sets queue.entries_max").await?;
     let slow = format!("{slow}\n[queue]\nentries_max = 10000");
     reload(&mut cluster, &slow, "session.messages_per_second").await?;
-    poll_until(STEP_TIMEOUT, "the lower rate", async || {
+    poll_until(STEP_TIMEOUT, "the lower rate limit", async || {
         ensure!(rejection(BOB).await?.is_none());
         Ok(cluster
             .metric(1, "roost_session_limited_sends_total")
@@ -98,8 +101,8 @@ async fn sighup_reloads_settings_atomically() -> Result<()> {
     cluster.tear_down().await
 }
 
-/// Goal: a member and a new node with another number of shards or replicas end with an error, and the new one does not join. Without
-/// these settings, both run.
+/// An existing node or a new node with a different shard count or replication factor exits with an
+/// error, and the new node does not join. Without these settings, both run.
 #[tokio::test]
 async fn shard_count_and_replication_factor_are_immutable() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(2).shards(2), |config| {
@@ -129,7 +132,7 @@ async fn shard_count_and_replication_factor_are_immutable() -> Result<()> {
         node.overrides_mut().toml = format!("[cluster]\n{setting}");
         node.start()?;
         ensure!(
-            with_timeout(STEP_TIMEOUT, "the node ends", node.wait())
+            with_timeout(STEP_TIMEOUT, "the node to exit", node.wait())
                 .await??
                 .code()
                 == Some(cli::USAGE)

@@ -1,4 +1,4 @@
-//! People sign up and manage their accounts with the command line, against `roost dev --tls`.
+//! Sign-up and self-service account management through the CLI, against `roost dev --tls`.
 
 use std::path::PathBuf;
 
@@ -13,15 +13,15 @@ use crate::STEP_TIMEOUT;
 use crate::command_line::column;
 use crate::dev::{DevOutput, start_with_output};
 
-// A server sends PINs only to numbers that a country can have.
+// The server sends PINs only to numbers that are valid in some country.
 const ANN: &str = "+4915100000001";
 const BOB: &str = "+4915100000002";
 const ANN_NEW_NUMBER: &str = "+4915100000003";
 
-/// Nearly as many as a picture may have.
+/// Close to the maximum size of an avatar.
 const AVATAR_BYTES: usize = 64_000;
 
-/// A `roost dev --tls` with one node, and the commands of people on the same host.
+/// A single-node `roost dev --tls` cluster, and a CLI for users on the same host.
 struct Dev {
     cli: Cli,
     output: DevOutput,
@@ -48,7 +48,7 @@ impl Dev {
         })
     }
 
-    /// Runs `roost register` with these arguments, and enters a wrong PIN and then the right one.
+    /// Runs `roost register` with these arguments, and enters a wrong PIN and then the correct one.
     async fn register(&mut self, phone: &str, args: &[&str]) -> Result<()> {
         let args = [&["register"], args].concat();
         let (mut stdin, register) = self.cli.start_with_input(&args)?;
@@ -59,9 +59,9 @@ impl Dev {
         register.finish(STEP_TIMEOUT).await
     }
 
-    /// Reads the PIN from the line that `roost dev` prints for a text message: "text message to PHONE: PIN ...".
+    /// Reads the PIN from the line that `roost dev` prints for an SMS to `phone`.
     async fn pin_sent_to(&mut self, phone: &str) -> Result<String> {
-        let prefix = format!("text message to {phone}: ");
+        let prefix = format!("SMS to {phone}: ");
         let read = async {
             while let Some(line) = self.output.next_line().await? {
                 if let Some(text) = line.strip_prefix(&prefix) {
@@ -70,9 +70,9 @@ impl Dev {
                     return Ok(pin.to_owned());
                 }
             }
-            anyhow::bail!("roost dev has ended")
+            anyhow::bail!("roost dev has exited")
         };
-        let pin = with_timeout(STEP_TIMEOUT, "a text message", read).await?;
+        let pin = with_timeout(STEP_TIMEOUT, "an SMS", read).await?;
         pin.with_context(|| prefix)
     }
 
@@ -83,7 +83,7 @@ impl Dev {
         Ok(())
     }
 
-    /// Expects that this is the next message to the user.
+    /// Checks that the user's next message has this text.
     async fn receive(&self, user: &str, text: &str) -> Result<()> {
         let listen = ["listen", "--as", user, "--count", "1", "--json"];
         let received = self.cli.run(&listen).await?.expect(cli::OK)?.json()?;
@@ -96,8 +96,8 @@ impl Dev {
     }
 }
 
-/// Goal: the quick tour of README.md works, from nothing to the first message. Method: its commands. One number is written as
-/// people do, and each PIN is entered wrongly once.
+/// The quick tour in README.md works, from scratch to the first message. The number is given in
+/// human-readable format, and each PIN is mistyped once.
 #[tokio::test]
 async fn two_users_sign_up_and_chat() -> Result<()> {
     let mut dev = Dev::start().await?;
@@ -110,9 +110,11 @@ async fn two_users_sign_up_and_chat() -> Result<()> {
     dev.stop().await
 }
 
-/// Goal: a person can manage an account without an administrator. Method: Ann links, renames and removes a device. Bob blocks
-/// Ann, and gets only what she sends after that. Ann changes her number, to which her contacts, her profile and the blocked users
-/// move, and leaves.
+/// A user can manage their account without an administrator.
+///
+/// Ann links, renames and removes a device. Bob blocks Ann, and receives only what is sent after
+/// unblocking. Ann moves to a new number, keeping the contacts, profile and block list, and then
+/// deletes the account.
 #[tokio::test]
 async fn user_manages_account_without_an_administrator() -> Result<()> {
     let mut dev = Dev::start().await?;
@@ -156,7 +158,7 @@ async fn user_manages_account_without_an_administrator() -> Result<()> {
     let profile = ["profile", "--as", BOB, ANN_NEW_NUMBER];
     let profile = dev.cli.run(&profile).await?.expect(cli::OK)?.stdout;
     ensure!(
-        profile == format!("Ann\t{AVATAR_BYTES} bytes of picture\n"),
+        profile == format!("Ann\t{AVATAR_BYTES} bytes of avatar\n"),
         "{profile}"
     );
     dev.send(BOB, ANN, "hello", cli::REJECTED).await?;

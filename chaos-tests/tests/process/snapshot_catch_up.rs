@@ -1,4 +1,5 @@
-//! A node that was down until the others had purged the log entries it lacks.
+//! Catch-up by snapshot for a node that was down until its peers had purged the log entries it was
+//! missing.
 
 use std::time::Duration;
 
@@ -11,19 +12,21 @@ use tokio::sync::watch;
 use crate::file_search::random_bodies;
 use crate::{ANN, STEP_TIMEOUT};
 
-/// With the meta shard each node leads three shards, so each leads the shard of some user.
+/// Including the meta shard, each node leads three shards, so each leads at least one user shard.
 const SHARDS: u32 = 8;
-/// After a failed handover, a leadership is not handed over again for a minute.
+/// Time allowed to regain leadership. After a failed leader transfer, the next attempt waits a
+/// minute.
 const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(90);
 const OFFLINE_NODE: u16 = 3;
 const BODY_BYTES: usize = 4 << 10;
-/// The queue of a single user has 192 MiB, most of its shard's state ...
+/// One user's queue holds 192 MiB, which is most of its shard's state ...
 const BACKLOG_MESSAGES: usize = 6144;
 const BACKLOG_BODY_BYTES: usize = 32 << 10;
-/// ... and more than a node may ever have in memory, including its usual memory.
+/// ... and more than a node's memory limit in this test, including its baseline usage.
 const MEMORY_KIB_MAX: u64 = 160 << 10;
-/// Log entries are purged after 30 s, and a snapshot may take 15 s, which is enough for the hoard at this rate. The bound of a
-/// queue lets one sender store the whole hoard, since a sender may fill half of a queue.
+/// Log entries are purged after 30 s, and a snapshot may take 15 s, which is enough for the backlog
+/// at this rate. The queue limit lets one sender store the entire backlog, because a sender may
+/// fill half of a queue.
 const SETTINGS: &str = "
 [storage]
 purge_deadline_ms = 90000
@@ -33,12 +36,13 @@ snapshot_bytes_per_second = 134217728
 bytes_max = 536870912
 ";
 
-/// Goal: a node that comes back after its peers have purged the entries it lacks catches up by snapshot under traffic,
-/// without the whole state in any node's memory, and is then fully functional. Method: one user in every shard. Messages are
-/// sent while one node is dead, more of them to one user than a node may have in memory, until the logs of its peers hold
-/// none of them. The node starts under traffic, and its replicas catch up. Its metrics count the snapshots, and the kernel
-/// measures the memory of all three nodes. Then each other node is killed in turn, so that this node must vote and lead.
-/// Every user receives every message.
+/// A node that restarts after its peers have purged the entries it is missing catches up by
+/// snapshot under load, without any node holding the entire state in memory, and is then fully
+/// functional.
+///
+/// Each shard has one user. While the node is down, one of them receives more data than fits in a
+/// node's memory limit. After the catch-up, each other node is killed in turn, so that this node
+/// must vote and lead. Every user must receive every message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
     let setup = Setup::nodes(3).shards(SHARDS).exclusive().toml(SETTINGS);
@@ -48,10 +52,11 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
     for shard in 0..SHARDS {
         let mut names = (0..).map(|number| format!("+1555000{number:04}"));
         let user = names.find(|user| user != ANN && cluster.shard_of(user) == shard);
-        let user = user.context("no name for one of the shards")?;
+        let user = user.context("found no user ID for one of the shards")?;
         users.push(cluster.add_device(&user, "phone").await?);
     }
-    // No traffic to the user with the large queue, so that its shard's log cannot be purged before the snapshot is complete.
+    // Send no further traffic to the user with the backlog, so that the shard's log cannot be
+    // purged before the snapshot is complete.
     let backlog_user = users.pop().context("there are no users")?;
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     let mut sent = send_to_all(&sender, &users, "before", &random_bodies(20, BODY_BYTES)).await?;
@@ -63,7 +68,7 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
     drop(backlog);
     sent += send_to_all(&sender, &users, "away", &random_bodies(20, BODY_BYTES)).await?;
     for k in (1..=3).filter(|k| *k != OFFLINE_NODE) {
-        poll_until(STEP_TIMEOUT, "the logs are purged", async || {
+        poll_until(STEP_TIMEOUT, "the logs to be purged", async || {
             let log_bytes = cluster.metric(k, "roost_raft_log_bytes").await?;
             Ok(log_bytes
                 .is_some_and(|log_bytes| log_bytes < BODY_BYTES as f64)
@@ -90,7 +95,7 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
         has_rejoined.send_replace(true);
         anyhow::Ok(())
     };
-    let both = with_timeout(STEP_TIMEOUT, "the return", async {
+    let both = with_timeout(STEP_TIMEOUT, "the node to rejoin", async {
         futures::try_join!(traffic, rejoin)
     });
     sent += both.await??.0;
@@ -99,7 +104,7 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
 
     poll_until(
         LEADERSHIP_TIMEOUT,
-        "the node that was away leads again",
+        "the restarted node to lead a shard",
         async || Ok((count_led_shards(&cluster, OFFLINE_NODE, &users).await? > 0).then_some(())),
     )
     .await?;
@@ -114,7 +119,7 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
     }
     ensure!(
         led > 0,
-        "node {OFFLINE_NODE} led no shard while another node was dead"
+        "node {OFFLINE_NODE} led no shard while another node was down"
     );
     let per_user = sent / users.len();
     for user in &users {
@@ -123,8 +128,8 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
     cluster.finish().await
 }
 
-/// Checks that every replica of the node has installed a snapshot, one with the large queue, and that no node had it in
-/// memory.
+/// Checks that every replica on the node has installed a snapshot, including one with the backlog,
+/// and that no node held the backlog in memory.
 async fn check_snapshot_catch_up(cluster: &TestCluster) -> Result<()> {
     let counter = async |name| {
         anyhow::Ok(
@@ -134,10 +139,11 @@ async fn check_snapshot_catch_up(cluster: &TestCluster) -> Result<()> {
                 .unwrap_or_default(),
         )
     };
-    // A replica that is only a few entries behind counts as caught up, but may still be installing its snapshot.
+    // A replica that is only a few entries behind counts as caught up, but may still be installing
+    // its snapshot.
     let all_installed = poll_until(
         STEP_TIMEOUT,
-        "all shards have come by snapshot",
+        "all shards to install a snapshot",
         async || {
             let installed = counter("roost_raft_installed_snapshots_total").await?;
             Ok((installed >= f64::from(SHARDS)).then_some(installed))
@@ -145,23 +151,25 @@ async fn check_snapshot_catch_up(cluster: &TestCluster) -> Result<()> {
     );
     let installed = all_installed.await?;
     let received_bytes = counter("roost_raft_received_snapshot_bytes_total").await?;
-    println!("node {OFFLINE_NODE} installed {installed} snapshots, of {received_bytes} bytes");
+    println!(
+        "node {OFFLINE_NODE} installed {installed} snapshots, {received_bytes} bytes in total"
+    );
     ensure!(
         received_bytes >= (BACKLOG_MESSAGES * BACKLOG_BODY_BYTES) as f64,
         "node {OFFLINE_NODE} did not catch up by snapshot: {received_bytes} bytes"
     );
     for k in 1..=3 {
         let peak_kib = cluster.peak_memory_kib(k)?;
-        println!("node {k} had {peak_kib} KiB in memory at most");
+        println!("peak memory of node {k}: {peak_kib} KiB");
         ensure!(
             peak_kib <= MEMORY_KIB_MAX,
-            "node {k} had {peak_kib} KiB in memory"
+            "node {k} used {peak_kib} KiB of memory"
         );
     }
     Ok(())
 }
 
-/// Receives everything in a user's queue through the node that was down.
+/// Receives a user's entire queue through the node that was down.
 async fn drain(cluster: &TestCluster, user: &Credentials, count: usize) -> Result<()> {
     let listener = RecordingClient::listen(
         &cluster.history,
@@ -176,7 +184,7 @@ async fn drain(cluster: &TestCluster, user: &Credentials, count: usize) -> Resul
     Ok(())
 }
 
-/// Number of these users' shards that a node leads.
+/// Returns how many of these users' shards a node leads.
 async fn count_led_shards(
     cluster: &TestCluster,
     node: u16,
@@ -189,7 +197,7 @@ async fn count_led_shards(
     Ok(led)
 }
 
-/// Sends the same messages to each user, and returns their total number.
+/// Sends the same messages to each user, and returns the total number sent.
 async fn send_to_all(
     sender: &RecordingClient,
     users: &[Credentials],
@@ -203,12 +211,12 @@ async fn send_to_all(
     Ok(bodies.len() * users.len())
 }
 
-/// Waits until every shard has a leader and three replicas, and none is far behind.
+/// Waits until every shard has a leader and three replicas, none of which lags far behind.
 async fn wait_for_catch_up(cluster: &TestCluster) -> Result<()> {
     const LAG_MAX: u64 = 20;
     poll_until(
         Duration::from_secs(30),
-        "every replica has caught up",
+        "every replica to catch up",
         async || {
             let status = cluster.admin()?.status().await?;
             let is_caught_up = status.shards.iter().all(|shard| {

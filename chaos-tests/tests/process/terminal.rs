@@ -1,4 +1,4 @@
-//! The command line at a terminal: `listen --no-ack` and `chat`.
+//! Interactive use of the CLI: `listen --no-ack` and `chat`.
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
@@ -9,17 +9,16 @@ use tokio::io::AsyncWriteExt as _;
 use crate::command_line::{column, expect_one_error_line, start_with_users};
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Number of queued entries in the whole cluster, from `status --json`.
+/// Returns the number of queued entries in the cluster, according to `status --json`.
 async fn queued_entries(cli: &Cli) -> Result<u64> {
     let output = cli.run(&["status", "--json"]).await?.expect(cli::OK)?;
     let status: Value = serde_json::from_str(&output.stdout)?;
     let entries = status["queues"]["entries"].as_u64();
-    entries.with_context(|| format!("no number of entries in {status}"))
+    entries.with_context(|| format!("no entry count in {status}"))
 }
 
-/// Goal: `--no-ack` removes no entries, and a later `listen` without it receives them. Method: three messages. One `listen
-/// --no-ack` with `--count` and one until Ctrl-C print the same entries and leave them queued. Then a plain `listen` gets
-/// them again, and the queue is empty.
+/// `listen --no-ack` removes no entries, whether it ends by `--count` or by Ctrl-C. A later plain
+/// `listen` receives the same entries, and empties the queue.
 #[tokio::test]
 async fn listen_no_ack_leaves_entries_queued() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -47,23 +46,24 @@ async fn listen_no_ack_leaves_entries_queued() -> Result<()> {
         "an entry was removed"
     );
     let entries = queued_entries(&cli).await?;
-    ensure!(entries == 3, "{entries} entries in the status");
+    ensure!(entries == 3, "the status reports {entries} entries");
 
     let listen = ["listen", "--as", BOB, "--json", "--count", "3"];
     let third = cli.run(&listen).await?.expect(cli::OK)?.json()?;
     ensure!(third == first, "{third:?} after {first:?}");
     cluster.wait_queued(BOB, 0).await?;
-    poll_until(STEP_TIMEOUT, "a status without entries", async || {
-        Ok((queued_entries(&cli).await? == 0).then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the status to report no entries",
+        async || Ok((queued_entries(&cli).await? == 0).then_some(())),
+    )
     .await?;
     cluster.finish().await
 }
 
-/// Goal: in `chat`, typed lines arrive and their ticks change, received messages are printed, and Ctrl-C ends it cleanly at
-/// any moment: printed messages are acknowledged, and their sender is told that they are read. Method: two lines from Ann to
-/// Bob, who is offline, then listens, then marks them as read. Then a line from Bob, whose `send` waits for *read*, and
-/// SIGINT to Ann's `chat` as soon as it is printed.
+/// `chat` sends typed lines, updates their ticks, and prints received messages. Ctrl-C exits
+/// cleanly at any moment: printed messages are acknowledged, and their sender gets a read receipt,
+/// even if SIGINT arrives right after a message is printed.
 #[tokio::test]
 async fn chat_shows_receipts_and_exits_cleanly_on_ctrl_c() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -101,7 +101,7 @@ async fn chat_shows_receipts_and_exits_cleanly_on_ctrl_c() -> Result<()> {
         .await?;
     chat.interrupt()?;
     chat.finish(STEP_TIMEOUT).await?;
-    // Standard input is still open, so SIGINT has ended it.
+    // Stdin is still open, so it was SIGINT that stopped the command.
     drop(stdin);
     let response = bob_send.json(STEP_TIMEOUT).await?;
     ensure!(response["status"] == "read", "{response}");
@@ -110,9 +110,8 @@ async fn chat_shows_receipts_and_exits_cleanly_on_ctrl_c() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a line that was typed before the end of `chat` is sent, or its loss is reported. Method: lines from a pipe, up to
-/// its end and up to `/quit`. Bob gets all of them, and none after `/quit`. Then a line without any server, which gives its
-/// exit code.
+/// Every line typed before `chat` exits, at EOF or `/quit`, is sent, and none after `/quit`. If no
+/// server is reachable, the exit code reports the loss.
 #[tokio::test]
 async fn chat_sends_all_input_before_exiting() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -123,7 +122,7 @@ async fn chat_sends_all_input_before_exiting() -> Result<()> {
         for tick in ["  #1 ✓", "  #2 ✓"] {
             ensure!(
                 stdout.lines().any(|line| line == tick),
-                "no {tick:?} in {stdout}"
+                "{tick:?} not found in {stdout}"
             );
         }
     }
@@ -141,8 +140,8 @@ async fn chat_sends_all_input_before_exiting() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: `send` ends with its session, not at the next line, which may come hours later. Method: the device is removed while
-/// standard input is open and silent.
+/// `send` exits when its session closes, not at the next input line, which may come hours later.
+/// The device is removed while stdin is open and idle.
 #[tokio::test]
 async fn send_exits_when_its_session_closes() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;

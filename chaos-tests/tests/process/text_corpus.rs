@@ -1,4 +1,5 @@
-//! Real text to send: Debian's `fortunes`, or, if they cannot be installed, the documents of the crates in cargo's registry.
+//! Real text to send: Debian's `fortunes` package or, if it cannot be installed, the READMEs of the
+//! crates in Cargo's registry.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -12,26 +13,29 @@ use tokio::time::timeout;
 const FORTUNES_DIR: &str = "/usr/share/games/fortunes";
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// `count` lines of real text.
+/// Returns `count` lines of real text.
 pub(crate) async fn lines(count: usize) -> Result<Vec<String>> {
     if !Path::new(FORTUNES_DIR).exists() {
         install_fortunes().await;
     }
     let mut lines = fortune_lines().unwrap_or_default();
     if lines.len() < count {
-        println!("no text from {FORTUNES_DIR} (Debian's package `fortunes`): using that of crates");
+        println!(
+            "not enough text in {FORTUNES_DIR} (Debian package `fortunes`); using crate READMEs"
+        );
         lines = readme_lines(count)?;
     }
     lines.truncate(count);
     ensure!(
         lines.len() == count,
-        "{} lines of text, not {count}: install Debian's package `fortunes`",
+        "found {} lines of text, need {count}: install the Debian package `fortunes`",
         lines.len()
     );
     Ok(lines)
 }
 
-/// Needs root and a package server. A failure is ignored, because the documents can be used instead.
+/// Installs the package, which requires root and a package mirror. Failure is ignored, because the
+/// READMEs serve as a fallback.
 async fn install_fortunes() {
     let mut apt = Command::new("apt-get");
     apt.args(["install", "-y", "-q", "--no-install-recommends", "fortunes"])
@@ -43,7 +47,7 @@ async fn install_fortunes() {
     let _ = timeout(INSTALL_TIMEOUT, apt.status()).await;
 }
 
-/// Lines of the text files, without index files, empty lines and separators.
+/// Returns the lines of the fortune files, skipping index files, empty lines and separators.
 fn fortune_lines() -> Result<Vec<String>> {
     let mut files: Vec<_> = fs::read_dir(FORTUNES_DIR)
         .context("fortunes is not installed")?
@@ -60,13 +64,13 @@ fn fortune_lines() -> Result<Vec<String>> {
         .collect())
 }
 
-/// Lines from the documents of the crates in cargo's registry, until there are enough.
+/// Collects lines from the READMEs in Cargo's registry until there are at least `count`.
 fn readme_lines(count: usize) -> Result<Vec<String>> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")));
     let sources = home.context("no home directory")?.join("registry/src");
     let mut lines = Vec::new();
-    for registry in fs::read_dir(&sources).context("cargo's registry has no sources")? {
+    for registry in fs::read_dir(&sources).context("Cargo's registry has no sources")? {
         let mut crates: Vec<PathBuf> = fs::read_dir(registry?.path())?
             .filter_map(|entry| Some(entry.ok()?.path()))
             .collect();

@@ -1,4 +1,4 @@
-//! A shard without a majority beside shards that have one.
+//! A shard without a quorum alongside shards that have one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -14,7 +14,7 @@ use roost_client::{Client, SendOptions};
 use crate::{ANN, STEP_TIMEOUT};
 
 const SHARDS: u32 = 8;
-/// Users of the silent shard. Four of them fill a session.
+/// Number of users in the unavailable shard. Four of them are enough to fill a session.
 const UNAVAILABLE_USERS: usize = 8;
 const PIPELINE: usize = 256;
 
@@ -23,15 +23,17 @@ const ONE_MINUTE: ClockSkew = ClockSkew {
     drift_ms_per_second: 0,
 };
 
-/// Goal: a shard without a majority never delays what a session sends to other shards. Method: kill two of five nodes, so
-/// that some shards lose two of three replicas. One client keeps full pipelines to eight users of such a shard, and sends to
-/// one user of each shard with a majority. The latter messages are accepted at once, the others as soon as a node is back.
+/// A shard without a quorum never delays a session's messages to other shards.
+///
+/// Killing two of five nodes leaves some shards with one of three replicas. One client keeps full
+/// pipelines to eight users of such a shard, and also sends to a user of each available shard. The
+/// latter messages are accepted immediately, and the former as soon as a node is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(5).shards(SHARDS).exclusive()).await?;
     let holders = cluster.replica_nodes().await?;
-    let (dead, unavailable) =
-        choose_victims(&holders, cluster.shard_of(ANN)).context("no two nodes to kill")?;
+    let (dead, unavailable) = choose_victims(&holders, cluster.shard_of(ANN))
+        .context("found no suitable pair of nodes to kill")?;
     let has_quorum = |shard: &u32| holders[shard].difference(&dead).count() > 1;
 
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -43,7 +45,7 @@ async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
     for shard in holders.keys().filter(|shard| has_quorum(shard)) {
         let user = users_in_shard(&cluster, *shard)
             .next()
-            .context("no name for one of the shards")?;
+            .context("found no user ID for one of the shards")?;
         users.push(cluster.add_device(&user, "phone").await?.user);
     }
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options_via(1, &ann))?;
@@ -62,21 +64,21 @@ async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
             .iter()
             .map(|to| sender.send_all(to, &prefix, &bodies, STEP_TIMEOUT));
         tokio::select! {
-            responses = &mut pipelines => bail!("a shard without a majority answered {responses:?}"),
+            responses = &mut pipelines => bail!("a shard without a quorum responded with {responses:?}"),
             sent = with_timeout(Duration::from_secs(20), &prefix, try_join_all(others)) => drop(sent??),
         }
     }
     let restarted = dead.first().context("no node was killed")?;
     cluster.restart(*restarted).await?;
-    let accepted = with_timeout(STEP_TIMEOUT, "what had to wait", pipelines).await??;
+    let accepted = with_timeout(STEP_TIMEOUT, "the blocked messages", pipelines).await??;
     ensure!(accepted.iter().sum::<usize>() == UNAVAILABLE_USERS * PIPELINE);
     cluster.finish().await
 }
 
-/// Goal: with half of the nodes dead, a shard with a majority serves, also after its nodes have restarted. Found on clusters
-/// of four, where a shard asked a majority of all nodes for the time. Method: kill all four nodes. The two that are a
-/// majority of Ann's shard start again, with clocks a minute ahead. Ann logs in and sends to a user of each shard with a
-/// majority.
+/// With half of the nodes down, a shard with a quorum serves, even after its nodes have restarted
+/// with clocks a minute ahead.
+///
+/// Regression test: in four-node clusters, a shard queried a majority of all nodes for the time.
 #[tokio::test]
 async fn shard_with_quorum_serves_without_a_cluster_majority() -> Result<()> {
     let mut cluster =
@@ -97,7 +99,7 @@ async fn shard_with_quorum_serves_without_a_cluster_majority() -> Result<()> {
     for (shard, _) in holders.iter().filter(|(_, nodes)| alive.is_subset(nodes)) {
         let user = users_in_shard(&cluster, *shard)
             .next()
-            .context("no name for one of the shards")?;
+            .context("found no user ID for one of the shards")?;
         users.push(cluster.add_device(&user, "phone").await?.user);
     }
     cluster.record_fault(format!("kill -9 of all; nodes {alive:?} start again"));
@@ -106,7 +108,7 @@ async fn shard_with_quorum_serves_without_a_cluster_majority() -> Result<()> {
         ONE_MINUTE.apply(&cluster, *k)?;
         cluster.local.node_mut(*k).start()?;
     }
-    let first = *alive.first().context("no node runs")?;
+    let first = *alive.first().context("no node is running")?;
     let sender =
         RecordingClient::connect(&cluster.history, cluster.client_options_via(first, &ann))?;
     for to in &users {
@@ -117,7 +119,8 @@ async fn shard_with_quorum_serves_without_a_cluster_majority() -> Result<()> {
     cluster.finish().await
 }
 
-/// Sends as many messages as a conversation may have unanswered, and returns how many are accepted in the end.
+/// Sends the maximum number of pending messages for one conversation, and returns how many are
+/// eventually accepted.
 async fn fill_pipeline(client: &Client, to: &str) -> Result<usize> {
     let mut handles = Vec::new();
     for _ in 0..PIPELINE {
@@ -135,7 +138,8 @@ fn users_in_shard(cluster: &TestCluster, shard: u32) -> impl Iterator<Item = Str
     names.filter(move |user| user != ANN && cluster.shard_of(user) == shard)
 }
 
-/// Two nodes, not the first, whose death silences a shard, and that shard. The shard `spared` keeps its majority.
+/// Returns two nodes, excluding the first, whose failure costs a shard its quorum, and that shard.
+/// The shard `spared` keeps its quorum.
 fn choose_victims(
     holders: &BTreeMap<u32, BTreeSet<u16>>,
     spared: u32,

@@ -1,4 +1,4 @@
-//! The feature level while a node is down.
+//! Feature level upgrades while a node is down.
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
@@ -12,8 +12,8 @@ const TWO_DAYS: ClockSkew = ClockSkew {
     drift_ms_per_second: 0,
 };
 
-/// Goal: a node that went down after its upgrade can still roll back. Method: upgrade all nodes,
-/// kill one, and advance the clocks. Neither the deadline nor `upgrade finish` raises the level.
+/// A node that went down after its upgrade can still be rolled back: neither the deadline nor
+/// `upgrade finish` raises the feature level.
 #[tokio::test]
 async fn feature_level_is_not_raised_while_a_node_is_down() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(1)).await?;
@@ -27,9 +27,11 @@ async fn feature_level_is_not_raised_while_a_node_is_down() -> Result<()> {
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
     let admin = cluster.admin_via(1)?;
-    poll_until(STEP_TIMEOUT, "the countdown", async || {
-        Ok((admin.status().await?.auto_upgrade_ms > 0).then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the automatic upgrade countdown",
+        async || Ok((admin.status().await?.auto_upgrade_ms > 0).then_some(())),
+    )
     .await?;
 
     cluster.kill(3).await?;
@@ -53,14 +55,14 @@ async fn feature_level_is_not_raised_while_a_node_is_down() -> Result<()> {
     for k in [1, 2] {
         TWO_DAYS.apply(&cluster, k)?;
     }
-    // Each rejection takes two rounds of the controller, in which the deadline has passed.
+    // Each rejection takes two controller rounds, both after the deadline.
     for _ in 0..3 {
         finish().await?;
     }
     ensure!(admin.status().await?.active_level == level);
 
     cluster.restart(3).await?;
-    poll_until(STEP_TIMEOUT, "the upgrade ends", async || {
+    poll_until(STEP_TIMEOUT, "the upgrade to finish", async || {
         Ok(admin.finish_upgrade().await.ok())
     })
     .await?;

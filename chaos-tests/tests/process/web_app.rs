@@ -1,4 +1,4 @@
-//! The chat in a real browser.
+//! The web app in real browsers.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -29,7 +29,7 @@ const LOCKFILE: &str = "package-lock.json";
 const ANN: &str = "+4915100000001";
 const BOB: &str = "+4915100000002";
 
-/// Makes a group with everybody, sends a photograph there, and asks a question.
+/// Creates a group with all users, and sends a photo and a text to it.
 async fn create_group(
     cluster: &TestCluster,
     carol: &Credentials,
@@ -57,12 +57,13 @@ fn photo() -> PathBuf {
     Path::new(PHOTOS).join("coffee.jpg")
 }
 
-/// Plays a script of `web/tests` with a cluster that serves the chat: the script gets the node's URL, two phone numbers and `last`.
+/// Runs a script from `web/tests` against a cluster that serves the web app. The script's arguments
+/// are the node's URL, two phone numbers and `extra_arg`.
 async fn run_script(script: &str, files: &Path, extra_arg: &Path) -> Result<()> {
     run_script_under("", script, files, extra_arg).await
 }
 
-/// As [`play`], with `base_path` in each node's public URL.
+/// Like [`run_script`], with `base_path` in each node's public URL.
 async fn run_script_under(
     base_path: &str,
     script: &str,
@@ -95,12 +96,9 @@ async fn run_script_under(
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .kill_on_drop(true);
-    let mut browser = browser.spawn().context("this test needs Node.js")?;
-    let mut stdin = browser.stdin.take().context("standard input is no pipe")?;
-    let stdout = browser
-        .stdout
-        .take()
-        .context("standard output is no pipe")?;
+    let mut browser = browser.spawn().context("this test requires Node.js")?;
+    let mut stdin = browser.stdin.take().context("stdin is not piped")?;
+    let stdout = browser.stdout.take().context("stdout is not piped")?;
     let mut stdout = BufReader::new(stdout).lines();
     let script_run = async {
         loop {
@@ -115,7 +113,7 @@ async fn run_script_under(
                         cluster.restart(1).await?;
                         "started\n".to_owned()
                     }
-                    Some(other) => bail!("the browser says {other}"),
+                    Some(other) => bail!("unexpected output from the browser script: {other}"),
                     None => return anyhow::Ok(browser.wait().await?),
                 },
             };
@@ -128,36 +126,38 @@ async fn run_script_under(
     cluster.finish().await
 }
 
-/// The directory with the chat.
+/// Returns the directory with the built web app.
 fn web_app_dir() -> Result<PathBuf> {
     let files = std::env::var_os("ROOST_WEB");
     let files = files.context("set ROOST_WEB to the directory that `cargo xtask web` prints")?;
     Ok(files.into())
 }
 
-/// Goal: a text or picture that somebody has sent is not lost, whatever happens to the node, the page and the network, and pictures tell no
-/// place. Method: two people write in Chromium. Their node is killed, the page is opened again, also during an upload, and the network is
-/// away for a while.
+/// A sent text or image survives node failures, page reloads (also during an upload) and network
+/// outages, and images contain no GPS metadata. Two users chat in Chromium.
 #[tokio::test]
 async fn messages_survive_node_failure_and_page_reload() -> Result<()> {
     run_script("promise.mjs", &web_app_dir()?, &photo()).await
 }
 
-/// Goal: people make a group, send pictures there, react, reply, edit and delete, leave it, and join by a link. Method: two people in
-/// Chromium, one of them with a phone.
+/// Users can create a group, send images, react, reply, edit, delete, leave, and join through a
+/// link. Two users chat in Chromium, one of them on a phone.
 #[tokio::test]
 async fn groups_work_in_a_browser() -> Result<()> {
     run_script("group.mjs", &web_app_dir()?, &photo()).await
 }
 
-/// Goal: tabs and devices of one person lose, double and reorder nothing, and signing out leaves nothing behind. Method: Ann writes from two
-/// tabs, of which the browser stops one, links a second device, and signs it out. Bob uses the back button, and deletes his account.
+/// A user's tabs and devices never lose, duplicate or reorder messages, and signing out leaves no
+/// data behind.
+///
+/// Ann sends from two tabs, one of which the browser stops, then links a second device and signs it
+/// out. Bob uses the back button, and deletes the account.
 #[tokio::test]
 async fn multiple_tabs_and_devices_stay_consistent() -> Result<()> {
     run_script("devices.mjs", &web_app_dir()?, Path::new("")).await
 }
 
-/// Goal: the core of the web app works in each browser engine, also against a hostile sender.
+/// The core of the web app works in each browser engine, even with a hostile sender.
 #[tokio::test]
 async fn web_app_works_in_chromium() -> Result<()> {
     run_script("engines.mjs", &web_app_dir()?, Path::new("chromium")).await
@@ -173,7 +173,8 @@ async fn web_app_works_in_webkit() -> Result<()> {
     run_script("engines.mjs", &web_app_dir()?, Path::new("webkit")).await
 }
 
-/// Goal: the bot and the page of `docs/WEB.md` run as printed. Method: they answer each other, next to the chats of their people.
+/// The bot and the page in `docs/WEB.md` run as printed. They reply to each other, alongside their
+/// users' chats.
 #[tokio::test]
 async fn web_examples_run() -> Result<()> {
     let served = tempfile::tempdir()?;
@@ -184,19 +185,21 @@ async fn web_examples_run() -> Result<()> {
     run_script("examples.mjs", served.path(), served.path()).await
 }
 
-/// Goal: a message that comes while the chat is closed is stored, acknowledged and shown. Method: the browser gets a push message without
-/// content, and another page looks at its notifications. The chat is served below a path.
+/// A message that arrives while the web app is closed is stored, acknowledged and shown. The
+/// browser receives an empty push message, and another page inspects its notifications. The app is
+/// served under a base path.
 #[tokio::test]
 async fn closed_web_app_shows_notifications() -> Result<()> {
     run_script_under("/team/chat", "notices.mjs", &web_app_dir()?, Path::new("")).await
 }
 
-/// Goal: the site of `docs/examples` runs, and its users chat in `<roost-chat>`. A message waits for a first login, a reload adds no
-/// device, and the next user of a browser sees nothing of the last one. Method: three users in two browsers, on a page of another origin.
+/// The example site in `docs/examples` runs on another origin, and its users chat in
+/// `<roost-chat>`. A message is queued until the first login, a reload adds no device, and a
+/// browser's next user sees none of the previous user's data.
 #[tokio::test]
 async fn embedded_chat_works_on_another_origin() -> Result<()> {
     let (modules, files) = (javascript_modules().await?, web_app_dir()?);
-    // No other test has this address, so the port stays free.
+    // No other test uses this address, so the port stays free.
     let address = TcpListener::bind("127.0.0.80:0")?.local_addr()?;
     let site = format!("http://{address}");
     let web = format!("[web]\nstatic_dir = {files:?}\norigins = ['{site}']");
@@ -228,7 +231,7 @@ async fn embedded_chat_works_on_another_origin() -> Result<()> {
     cluster.finish().await
 }
 
-/// Makes a page with Converse.js, an XMPP client that was not written for Roost.
+/// Builds a page with Converse.js, a third-party XMPP client.
 async fn build_converse_page(directory: &Path) -> Result<()> {
     let source = Path::new(CONVERSE);
     let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("converse");
@@ -261,7 +264,8 @@ async fn build_converse_page(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// An account with a name, and a device for XMPP. Returns the phone number and the password.
+/// Creates an account with a profile name and an XMPP device. Returns the phone number and the
+/// password.
 async fn create_xmpp_login(
     cluster: &TestCluster,
     accounts: &Accounts,
@@ -278,9 +282,8 @@ async fn create_xmpp_login(
     Ok(format!("{phone}/{}", account.password))
 }
 
-/// Goal: two people with an XMPP client in a browser talk, and see each other's photographs, also in a group with somebody who has a
-/// native client, and a node that dies does not end their conversation. Method: Converse.js over WebSocket, in two windows of Chromium.
-/// The node that both are connected to is killed and started again.
+/// Two users of Converse.js, connected over WebSocket from Chromium, exchange messages and photos,
+/// including in a group with a native client. Their conversation survives a crash of their node.
 #[tokio::test]
 async fn two_users_chat_with_converse_js() -> Result<()> {
     let modules = javascript_modules().await?;
@@ -303,17 +306,14 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
         .arg(create_xmpp_login(&cluster, &accounts, ANN, "Ann").await?)
         .arg(create_xmpp_login(&cluster, &accounts, BOB, "Bob").await?)
         .arg(photo())
-        // Where to store pictures, for the documentation.
+        // Directory in which to save screenshots for the documentation.
         .args(std::env::var_os("ROOST_PICTURES"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .kill_on_drop(true);
-    let mut browser = browser.spawn().context("this test needs Node.js")?;
-    let mut stdin = browser.stdin.take().context("standard input is no pipe")?;
-    let stdout = browser
-        .stdout
-        .take()
-        .context("standard output is no pipe")?;
+    let mut browser = browser.spawn().context("this test requires Node.js")?;
+    let mut stdin = browser.stdin.take().context("stdin is not piped")?;
+    let stdout = browser.stdout.take().context("stdout is not piped")?;
     let mut stdout = BufReader::new(stdout).lines();
     let mut output = Vec::new();
     let conversation = async {
@@ -322,7 +322,7 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
                 "restart the node" => {
                     cluster.kill(1).await?;
                     cluster.restart(1).await?;
-                    poll_until(STEP_TIMEOUT, "both are connected again", async || {
+                    poll_until(STEP_TIMEOUT, "both clients to reconnect", async || {
                         let sessions = cluster.metric(1, SESSIONS).await?;
                         Ok((sessions == Some(2.0)).then_some(()))
                     })
@@ -355,13 +355,13 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
     )?;
     let (mut entries, mut texts) = (phone.entries(), 0);
     let (envelope, file) = loop {
-        match with_timeout(STEP_TIMEOUT, "a photograph in the group", entries.next()).await? {
+        match with_timeout(STEP_TIMEOUT, "a photo in the group", entries.next()).await? {
             Some(Incoming::Delivery(delivery)) => match message_file(&delivery.envelope) {
                 Some(file) => break (delivery.envelope, file),
                 None => texts += 1,
             },
             Some(_) => {}
-            None => bail!("the client has ended"),
+            None => bail!("the client has stopped"),
         }
     };
     ensure!(
@@ -372,6 +372,6 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
     let saving = account.download(ANN, &file, cluster.directory(), |_, _| ());
     let saved = with_timeout(STEP_TIMEOUT, "a download", saving).await??;
     let is_identical = std::fs::read(saved)? == std::fs::read(photo())?;
-    ensure!(is_identical, "the photograph has changed");
+    ensure!(is_identical, "the photo has changed");
     cluster.finish().await
 }

@@ -1,4 +1,4 @@
-//! Many users at once, without faults.
+//! Many concurrent users, without faults.
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
@@ -6,8 +6,8 @@ use roost_chaos_tests::workload::{self, WorkloadConfig};
 
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
-/// Goal: conversations in both directions between users with several devices, which go online and offline, keep every
-/// promise. Method: run the seeded workload on three nodes and check its history.
+/// All guarantees hold for two-way conversations between users with several devices that go online
+/// and offline. Runs the seeded workload on three nodes, and checks its history.
 #[tokio::test]
 async fn fault_free_workload_upholds_all_guarantees() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;

@@ -1,4 +1,4 @@
-//! XMPP: clients that were not written for Roost, and streams that no client would send.
+//! XMPP: interoperability with third-party clients, and handling of invalid streams.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -19,13 +19,13 @@ use tokio::process::{Child, ChildStdout, Command};
 use crate::examples::Python;
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// A device with a password, for an XMPP client.
+/// Adds a device with a password, for an XMPP client.
 async fn add_xmpp_device(cluster: &TestCluster, phone: &Credentials) -> Result<Account> {
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     Account::add(&accounts, phone).await
 }
 
-/// Starts the example client, which uses slixmpp, at node `k`.
+/// Starts the slixmpp example client, connected to node `k`.
 fn start_client(
     cluster: &TestCluster,
     python: &Python,
@@ -48,12 +48,12 @@ fn start_client(
         client.arg("--ca").arg(certificate);
     }
     let mut child = client.spawn()?;
-    let stdout = child.stdout.take().context("standard output is no pipe")?;
+    let stdout = child.stdout.take().context("stdout is not piped")?;
     Ok((child, BufReader::new(stdout).lines()))
 }
 
 async fn next_json(lines: &mut Lines<BufReader<ChildStdout>>) -> Result<Option<Value>> {
-    let line = with_timeout(STEP_TIMEOUT, "a line of the client", lines.next_line()).await??;
+    let line = with_timeout(STEP_TIMEOUT, "a line from the client", lines.next_line()).await??;
     Ok(line.map(|line| serde_json::from_str(&line)).transpose()?)
 }
 
@@ -65,8 +65,9 @@ async fn remaining_json(mut lines: Lines<BufReader<ChildStdout>>) -> Result<Vec<
     Ok(values)
 }
 
-/// Goal: an app that knows only XMPP talks with native clients, with the same ticks. Method: slixmpp over STARTTLS. Ann's client
-/// writes while Bob is away. His XMPP client and his phone both get the message, and Ann's client gets a receipt.
+/// An XMPP-only app interoperates with native clients, including receipts. Ann sends with slixmpp
+/// over STARTTLS while Bob is offline. Bob's XMPP client and phone both receive the message, and
+/// Ann's client gets a receipt.
 #[tokio::test]
 async fn xmpp_and_native_clients_interoperate() -> Result<()> {
     let python = Python::prepare().await?;
@@ -85,10 +86,12 @@ async fn xmpp_and_native_clients_interoperate() -> Result<()> {
         &ann_account,
         &["--to", &to, "Good morning <&>"],
     )?;
-    let accepted = next_json(&mut sent).await?.context("no tick")?;
+    let accepted = next_json(&mut sent)
+        .await?
+        .context("the client printed nothing")?;
     let id = accepted["accepted"]
         .as_str()
-        .context("no first tick")?
+        .context("the message was not accepted")?
         .to_owned();
 
     let (_receiver, received) =
@@ -109,12 +112,12 @@ async fn xmpp_and_native_clients_interoperate() -> Result<()> {
             .attach(AttachOptions::default()),
     )?;
     let mut entries = phone.entries();
-    // The phone is also told that the desktop was added.
+    // The phone also receives a notice that the desktop was added.
     let envelope = loop {
         match with_timeout(STEP_TIMEOUT, "a message on the phone", entries.next()).await? {
             Some(Incoming::Delivery(delivery)) => break delivery.envelope,
             Some(_) => {}
-            None => bail!("the client has ended"),
+            None => bail!("the client has stopped"),
         }
     };
     ensure!(
@@ -124,8 +127,8 @@ async fn xmpp_and_native_clients_interoperate() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a second client, which speaks XMPP in its own way, works over both kinds of encryption. Method: go-sendxmpp sends a message
-/// over STARTTLS and one over direct TLS. (Its Debian version cannot receive: it fails when a server pings it.)
+/// go-sendxmpp, an independent XMPP implementation, can send over both STARTTLS and direct TLS. Its
+/// Debian version cannot receive, because it fails when the server pings it.
 #[tokio::test]
 async fn go_sendxmpp_sends_over_starttls_and_direct_tls() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
@@ -157,7 +160,7 @@ async fn go_sendxmpp_sends_over_starttls_and_direct_tls() -> Result<()> {
             .stdin(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let mut text = client.stdin.take().context("standard input is no pipe")?;
+        let mut text = client.stdin.take().context("stdin is not piped")?;
         text.write_all(option.as_bytes()).await?;
         drop(text);
         let sent = with_timeout(STEP_TIMEOUT, "the end of the client", client.wait()).await??;
@@ -172,8 +175,8 @@ async fn go_sendxmpp_sends_over_starttls_and_direct_tls() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: two people see when the other one is online and writes, and each other's names. Method: two clients of slixmpp at different
-/// nodes. The phone, which speaks another protocol, has the same contact list.
+/// Two slixmpp clients on different nodes see each other's presence, typing state and names. The
+/// phone, which uses the native protocol, has the same contact list.
 #[tokio::test]
 async fn contacts_see_presence_typing_and_names() -> Result<()> {
     let python = Python::prepare().await?;
@@ -195,8 +198,7 @@ async fn contacts_see_presence_typing_and_names() -> Result<()> {
     if let Trust::File(certificate) = cluster.trust() {
         clients.arg(certificate);
     }
-    let status =
-        with_timeout(3 * STEP_TIMEOUT, "the end of the clients", clients.status()).await??;
+    let status = with_timeout(3 * STEP_TIMEOUT, "the clients to exit", clients.status()).await??;
     ensure!(status.success(), "{status}");
 
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
@@ -208,8 +210,8 @@ async fn contacts_see_presence_typing_and_names() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a client can be queried as soon as the server has echoed its presence. Method: a device
-/// connects many times, at each node, and another device of the user queries it at once.
+/// A client can receive an `<iq>` as soon as the server has echoed its presence, on whichever node
+/// it connects.
 #[tokio::test]
 async fn iq_reaches_a_client_that_has_just_come_online() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
@@ -243,8 +245,8 @@ async fn iq_reaches_a_client_that_has_just_come_online() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a client library that was not written for Roost passes its own tests. Method: slixmpp's integration tests, for two people who
-/// are contacts, at different nodes. `slixmpp_tests.py` says which tests are skipped, and why.
+/// slixmpp's own integration tests pass for two contacts on different nodes. `slixmpp_tests.py`
+/// lists the skipped tests and the reasons.
 #[tokio::test]
 async fn slixmpp_passes_its_own_tests() -> Result<()> {
     let python = Python::prepare().await?;
@@ -261,14 +263,18 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
     ann_account.subscribe(BOB, Subscription::Subscribe).await?;
     bob_account.subscribe(ANN, Subscription::Subscribe).await?;
     for (client, other) in [(ann_account, BOB), (bob_account, ANN)] {
-        poll_until(STEP_TIMEOUT, "the other one's question", async || {
-            client.subscribe(other, Subscription::Subscribed).await?;
-            let contacts = client.list_contacts().await?;
-            Ok(contacts
-                .iter()
-                .any(|other| other.is_subscriber)
-                .then_some(()))
-        })
+        poll_until(
+            STEP_TIMEOUT,
+            "the other user's subscription request",
+            async || {
+                client.subscribe(other, Subscription::Subscribed).await?;
+                let contacts = client.list_contacts().await?;
+                Ok(contacts
+                    .iter()
+                    .any(|other| other.is_subscriber)
+                    .then_some(()))
+            },
+        )
         .await?;
     }
     for (k, user, phone) in [(1, ANN, &ann), (2, BOB, &bob)] {
@@ -281,13 +287,13 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
     if let Trust::File(certificate) = cluster.trust() {
         runner.arg(certificate);
     }
-    let status = with_timeout(6 * STEP_TIMEOUT, "the end of the tests", runner.status()).await??;
+    let status = with_timeout(6 * STEP_TIMEOUT, "the tests to finish", runner.status()).await??;
     ensure!(status.success(), "{status}");
     cluster.finish().await
 }
 
-/// Goal: a message that is on its way to an XMPP client when its node dies is not lost. Common XMPP servers lose it. Method: Bob's
-/// client receives many messages, and its node is killed after the first ones. At another node it gets all that it lacks.
+/// A message in flight to an XMPP client is not lost when the client's node dies, as it is with
+/// common XMPP servers. The client receives all missing messages from another node.
 #[tokio::test]
 async fn killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
     const MESSAGES: usize = 1000;
@@ -311,11 +317,11 @@ async fn killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
         record(
             &next_json(&mut received)
                 .await?
-                .context("the client has ended")?,
+                .context("the client has exited")?,
         );
     }
     cluster.kill(2).await?;
-    // What the client had received before it noticed.
+    // Record the messages that the client received before it noticed the failure.
     for entry in remaining_json(received).await? {
         record(&entry);
     }
@@ -325,7 +331,7 @@ async fn killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
     while last != format!("m-{MESSAGES}") {
         let entry = next_json(&mut received)
             .await?
-            .context("the client has ended")?;
+            .context("the client has exited")?;
         record(&entry);
         entry["id"]
             .as_str()
@@ -339,10 +345,10 @@ async fn killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
     cluster.finish().await
 }
 
-/// The port for connections that begin with TLS is so much higher than the one with STARTTLS.
+/// Offset of the direct TLS port from the STARTTLS port.
 const DIRECT_TLS_PORT_OFFSET: u16 = 50;
 
-/// Everything that the node answers until it closes the connection.
+/// Sends `text`, and returns everything that the node sends until it closes the connection.
 async fn raw_exchange(cluster: &TestCluster, text: &str) -> Result<String> {
     let mut stream = TcpStream::connect(cluster.local.node(1).xmpp_address()).await?;
     // The node may close the connection before it has read everything.
@@ -357,8 +363,7 @@ async fn raw_exchange(cluster: &TestCluster, text: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
-/// Goal: a hostile stream gets the error that the RFC names, and costs other clients nothing. Method: streams beside a client with
-/// a session.
+/// A hostile stream gets the error that the RFC specifies, and does not affect other clients.
 #[tokio::test]
 async fn hostile_streams_get_the_specified_error() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -398,8 +403,8 @@ async fn hostile_streams_get_the_specified_error() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: nothing is read that was sent before the encryption began (CVE-2011-0411 and its successors). Method: a password behind
-/// the request for TLS.
+/// Plaintext sent before the TLS handshake is never processed after it (CVE-2011-0411 and its
+/// successors).
 #[tokio::test]
 async fn discards_plaintext_sent_before_starttls() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;

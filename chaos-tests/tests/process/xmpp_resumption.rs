@@ -1,4 +1,5 @@
-//! Resumption of streams and late receipts (XEP-0198 and 0184), with a client that can drop its connection at any point.
+//! Stream resumption and delayed receipts (XEP-0198 and XEP-0184), with a client that can drop its
+//! connection at any point.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
@@ -9,13 +10,14 @@ use roost_client::{Accounts, AttachOptions, Client, Incoming};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Logs in at node `k`.
+/// Logs in on node `k`.
 async fn log_in(cluster: &TestCluster, k: u16, account: &Account) -> Result<XmppClient> {
     XmppClient::log_in(cluster.local.node(k).xmpp_address(), account).await
 }
 
-/// Goal: a client whose connection broke goes on where it was, at the same node (XEP-0198, section 5). Method: it has received a
-/// message and not acknowledged it, and another one comes while it is away. Nobody else can take its stream.
+/// A client whose connection broke resumes its stream on the same node (XEP-0198, section 5). It
+/// receives both an unacknowledged message and one sent while it was offline. No other user can
+/// resume the stream.
 #[tokio::test]
 async fn resumes_a_broken_stream() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -58,7 +60,7 @@ async fn resumes_a_broken_stream() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: a program that sends a message and leaves at once has sent it. Method: everything in one packet.
+/// A message is accepted even if the client closes the stream in the same packet.
 #[tokio::test]
 async fn message_sent_just_before_stream_close_is_accepted() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -77,13 +79,13 @@ async fn message_sent_just_before_stream_close_is_accepted() -> Result<()> {
     client.read_until("</stream:stream>").await?;
     ensure!(
         cluster.queued_entries(BOB).await? == 1,
-        "{bob:?} gets nothing"
+        "no message is queued for {bob:?}"
     );
     cluster.finish().await
 }
 
-/// Goal: the second tick comes, even if the sender has left before the message was delivered. Method: Ann writes to Bob, who is away,
-/// and leaves. Bob reads the message, and Ann logs in at another node.
+/// The delivery receipt arrives even if the sender disconnected before the delivery, and then logs
+/// in on another node.
 #[tokio::test]
 async fn receipts_are_queued_for_an_offline_sender() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3)).await?;

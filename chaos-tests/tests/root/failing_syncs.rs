@@ -1,4 +1,4 @@
-//! A node with a failed sync ends for good. A node with a hanging sync only loses its leaderships.
+//! A failed sync is fatal for a node. A hung sync only costs the node its leaderships.
 
 use std::process::Command;
 
@@ -64,7 +64,7 @@ impl Fixture {
             .context("the node is not running")
     }
 
-    /// Checks that Bob gets every message, once and in order.
+    /// Checks that Bob receives every message, once and in order, then finishes the test.
     async fn verify_and_finish(self) -> Result<()> {
         let listener = RecordingClient::listen(
             &self.cluster.history,
@@ -80,10 +80,10 @@ impl Fixture {
     }
 }
 
-/// Checks that the node ends by itself, logs the reason, and leaves the mark.
+/// Checks that the node exits on its own, logs the reason, and leaves the failure marker.
 async fn expect_fatal_exit(cluster: &mut TestCluster, k: u16, reason: &str) -> Result<()> {
     let node = cluster.local.node_mut(k);
-    let status = with_timeout(STEP_TIMEOUT, "the end of the node", node.wait()).await??;
+    let status = with_timeout(STEP_TIMEOUT, "the node to exit", node.wait()).await??;
     let log = cluster.log(k)?;
     ensure!(status.code() == Some(EXIT_INTERNAL), "{status}: {log}");
     ensure!(
@@ -95,7 +95,8 @@ async fn expect_fatal_exit(cluster: &mut TestCluster, k: u16, reason: &str) -> R
     Ok(())
 }
 
-/// Starts the node with failing syncs: it must reject, and keep the mark. Then starts it with working syncs.
+/// Starts the node with failing syncs, which must fail and keep the failure marker. Then starts it
+/// with working syncs.
 async fn restart_with_failing_then_working_syncs(cluster: &mut TestCluster, k: u16) -> Result<()> {
     let trace = cluster.directory().join("rejected.strace");
     let node = cluster.local.node_mut(k);
@@ -106,21 +107,17 @@ async fn restart_with_failing_then_working_syncs(cluster: &mut TestCluster, k: u
     let injected = std::fs::read_to_string(&trace)?.contains("(INJECTED)");
     let log = cluster.log(k)?;
     ensure!(injected, "no sync failed");
-    ensure!(
-        !status.success(),
-        "the node started although its syncs fail"
-    );
+    ensure!(!status.success(), "the node started despite failing syncs");
     ensure!(log.contains("still fails its test"), "{log}");
-    ensure!(marker.exists(), "the mark was removed");
+    ensure!(marker.exists(), "the failure marker was removed");
     cluster.local.node_mut(k).overrides_mut().prefix.clear();
     cluster.restart(k).await?;
-    ensure!(!marker.exists(), "the mark is still there");
+    ensure!(!marker.exists(), "the failure marker was not removed");
     Ok(())
 }
 
-/// Goal: after a failed sync a node answers no request, ends, and does not start again before its disk works. The others
-/// continue, and no accepted message is lost. Method: a pipeline of messages while every sync of the leader of their shard
-/// fails; a start under strace, which makes every sync fail from the beginning; then a normal start.
+/// After a failed sync, a node responds to no request, exits, and does not start until its disk
+/// works again. The other nodes keep serving, and no accepted message is lost.
 #[tokio::test]
 async fn failed_sync_stops_the_node_until_the_disk_recovers() -> Result<()> {
     let mut fixture = Fixture::start(3).await?;
@@ -135,7 +132,7 @@ async fn failed_sync_stops_the_node_until_the_disk_recovers() -> Result<()> {
     fault.heal();
     fixture.send(MESSAGES).await?;
     restart_with_failing_then_working_syncs(&mut fixture.cluster, leader).await?;
-    // With another node killed, this node is needed for a majority.
+    // With another node killed, this node is needed for a quorum.
     let other = leader % 3 + 1;
     fixture.cluster.kill(other).await?;
     fixture.send(MESSAGES).await?;
@@ -143,9 +140,9 @@ async fn failed_sync_stops_the_node_until_the_disk_recovers() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// Goal: data that was written before a failed sync is never acknowledged, not even after a later sync that would succeed.
-/// Method: a single node receives messages while its syncs fail. None may be answered before the node has ended. After the
-/// repair, it accepts them.
+/// Data written before a failed sync is never acknowledged, even if a later sync would succeed. A
+/// single node must respond to none of the messages before it exits, and accept them after the
+/// repair.
 #[tokio::test]
 async fn nothing_is_acknowledged_after_a_failed_sync() -> Result<()> {
     let mut fixture = Fixture::start(1).await?;
@@ -160,7 +157,10 @@ async fn nothing_is_acknowledged_after_a_failed_sync() -> Result<()> {
     expect_fatal_exit(&mut fixture.cluster, 1, "a sync failed").await?;
     fault.verify_injected()?;
     for response in &mut responses {
-        ensure!(response.now_or_never().is_none(), "a message was answered");
+        ensure!(
+            response.now_or_never().is_none(),
+            "a message received a response"
+        );
     }
     fault.heal();
     restart_with_failing_then_working_syncs(&mut fixture.cluster, 1).await?;
@@ -171,14 +171,15 @@ async fn nothing_is_acknowledged_after_a_failed_sync() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// Goal: a node that is told to stop ends by itself even while its disk hangs, logs the reason, and has acknowledged no
-/// unsynced data. Found: a node waited for its last sync forever. Method: a single node whose syncs do not return, while
-/// messages are sent and SIGTERM arrives. None may be answered before the end. After a restart the node accepts them.
+/// On SIGTERM, a node exits on its own even while its disk hangs, logs the reason, and acknowledges
+/// no unsynced data. It accepts the pending messages after a restart.
+///
+/// Regression test: a node waited forever for its last sync.
 #[tokio::test]
 async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
     let mut fixture = Fixture::start(1).await?;
     let fault = SyncFault::hang(fixture.pid(1)?, fixture.cluster.directory()).await?;
-    fixture.cluster.record_fault("no sync returns");
+    fixture.cluster.record_fault("every sync hangs");
     let pending = fixture.start_sends(MESSAGES).await?;
     let sender = &fixture.sender;
     let mut responses: Vec<_> = pending
@@ -186,18 +187,25 @@ async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
         .map(|pending| Box::pin(sender.wait_response(pending, STEP_TIMEOUT)))
         .collect();
     run(Command::new("kill").arg(fixture.pid(1)?.to_string()))?;
-    poll_until(STEP_TIMEOUT, "the node gives up its disk", async || {
-        let log = fixture.cluster.log(1)?;
-        Ok(log.contains("the process ends now").then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the node to give up on its disk",
+        async || {
+            let log = fixture.cluster.log(1)?;
+            Ok(log.contains("exiting now").then_some(()))
+        },
+    )
     .await?;
     for response in &mut responses {
-        ensure!(response.now_or_never().is_none(), "a message was answered");
+        ensure!(
+            response.now_or_never().is_none(),
+            "a message received a response"
+        );
     }
-    // A thread that strace holds cannot die, even if its process is killed.
+    // A thread held by strace cannot exit, even if its process is killed.
     fault.heal();
     let node = fixture.cluster.local.node_mut(1);
-    let status = with_timeout(STEP_TIMEOUT, "the end of the node", node.wait()).await??;
+    let status = with_timeout(STEP_TIMEOUT, "the node to exit", node.wait()).await??;
     ensure!(status.code() == Some(EXIT_INTERNAL), "{status}");
     fixture.cluster.restart(1).await?;
     for response in responses {
@@ -207,9 +215,9 @@ async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// Goal: a node whose disk hangs stops leading, the others continue, and it comes back when the sync returns. Method: no
-/// sync of a leader returns. Its metrics must count the stall, because its HTTP port still answers. Messages go to its
-/// shards meanwhile. Then it catches up, and with another node killed, messages need it.
+/// A node whose disk hangs stops leading while the others keep serving, and rejoins when the sync
+/// returns. Its HTTP port keeps responding, so its metrics must count the stall. Killing another
+/// node afterwards proves that it has caught up.
 #[tokio::test]
 async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
     const STALLS: &str = "roost_storage_sync_stalls_total";
@@ -219,25 +227,25 @@ async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
     let fault = SyncFault::hang(fixture.pid(leader)?, fixture.cluster.directory()).await?;
     fixture
         .cluster
-        .record_fault(format!("no sync of node {leader} returns"));
-    // The other nodes answer, whichever node was asked first.
+        .record_fault(format!("every sync of node {leader} hangs"));
+    // The other nodes respond, regardless of which node received the request first.
     fixture.send(MESSAGES).await?;
     let cluster = &fixture.cluster;
-    poll_until(STEP_TIMEOUT, "the node notices the stall", async || {
+    poll_until(STEP_TIMEOUT, "the node to detect the stall", async || {
         Ok((cluster.metric(leader, STALLS).await? > before).then_some(()))
     })
     .await?;
     let next = fixture.cluster.leader_of(BOB).await?;
     ensure!(
         next != leader,
-        "node {leader} leads although its disk hangs"
+        "node {leader} still leads although its disk hangs"
     );
     ensure!(
         fixture.cluster.local.node_mut(leader).is_running(),
-        "the process ended because of a hanging sync"
+        "the process exited because of a hung sync"
     );
     fault.heal();
-    fixture.cluster.record_fault("its syncs return");
+    fixture.cluster.record_fault("syncs resume");
     fixture.cluster.local.node_mut(leader).wait_ready().await?;
     let other = (1..=3)
         .find(|k| *k != leader && *k != next)
@@ -245,7 +253,7 @@ async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
     fixture.cluster.kill(other).await?;
     with_timeout(
         STEP_TIMEOUT,
-        "messages with the node that hung",
+        "messages that need the recovered node",
         fixture.send(MESSAGES),
     )
     .await??;

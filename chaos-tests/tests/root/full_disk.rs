@@ -1,4 +1,5 @@
-//! A full disk: below its reserve a node leads no shard and accepts no new messages. When no space is left, it ends.
+//! Full disks: below its reserve, a node leads no shard and accepts no new messages. When no space
+//! is left, it exits.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::{ANN, BOB, CAROL, EXIT_INTERNAL, STEP_TIMEOUT};
 const DISK_MIB: u64 = 192;
 const RESERVE_PERCENT: u64 = 20;
 const MESSAGES: usize = 100;
-/// Number of entries of the users whose acknowledgements and expiry are tested while the disk is low.
+/// Number of entries used to test acknowledgment and expiry while disk space is low.
 const QUEUED_ENTRIES: usize = 20;
 const TTL: Duration = Duration::from_secs(3);
 
@@ -79,7 +80,7 @@ impl Fixture {
     async fn wait_for_step_down(&self, k: u16) -> Result<()> {
         let name = self.cluster.local.node(k).name();
         let admin = self.cluster.admin()?;
-        poll_until(STEP_TIMEOUT, "the node leads nothing", async || {
+        poll_until(STEP_TIMEOUT, "the node to lead no shard", async || {
             let status = admin.status().await?;
             let target = status.nodes.iter().find(|node| node.name == name);
             let target = target
@@ -93,7 +94,7 @@ impl Fixture {
         .await
     }
 
-    /// Checks that Bob gets every accepted message, once and in order.
+    /// Checks that Bob receives every accepted message, once and in order, then finishes the test.
     async fn verify_and_finish(self) -> Result<()> {
         let listener = RecordingClient::listen(
             &self.cluster.history,
@@ -111,10 +112,12 @@ impl Fixture {
     }
 }
 
-/// Goal: a node below its reserve gives up its leaderships, and the others serve. If a majority is below its reserve,
-/// senders get the retryable `DISK_LOW`, while acknowledgements and expiry continue. With room, everything continues by
-/// itself. Method: file systems in memory, filled from outside: one with bytes, a second with empty files, which use up
-/// inodes but not space. `df` shows that both are below the reserve.
+/// A node below its reserve gives up its leaderships, and the other nodes serve. If a majority is
+/// below the reserve, senders get the retryable `DISK_LOW`, while acks and expiry keep working.
+/// Service resumes automatically once space is freed.
+///
+/// One tmpfs is filled with bytes, and a second with empty files, which use up inodes but not
+/// space. `df` confirms that both are below the reserve.
 #[tokio::test]
 async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
     let reserve = format!("[storage]\ndisk_reserve_percent = {RESERVE_PERCENT}\n");
@@ -146,7 +149,7 @@ async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
         .record_fault(format!("node {second} has few inodes left"));
     let rejected = send_until_disk_low(&fixture).await?;
 
-    // Within the reserve, Carol's acknowledged entries and expired entries are still removed.
+    // Below the reserve, Carol's acknowledged and expired entries are still removed.
     let listener = RecordingClient::listen(
         &fixture.cluster.history,
         fixture.cluster.client_options(&fixture.carol),
@@ -160,20 +163,21 @@ async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
     fixture.cluster.wait_queued(CAROL, 0).await?;
     ensure!(
         current_rejection(&fixture.sender).is_some(),
-        "the disk had room again too early"
+        "disk space was freed too early"
     );
 
     for k in [first, second] {
         fixture.disk(k).free()?;
     }
-    fixture.cluster.record_fault("there is room again");
+    fixture.cluster.record_fault("disk space is freed");
     let response = rejected.await?;
     ensure!(response.is_accepted(), "{response:?}");
     fixture.send(MESSAGES).await?;
     fixture.verify_and_finish().await
 }
 
-/// Sends messages one after the other until one is rejected with `DISK_LOW`. Returns the future of its final answer.
+/// Sends messages one at a time until one is rejected with `DISK_LOW`. Returns a future for its
+/// final response.
 async fn send_until_disk_low(fixture: &Fixture) -> Result<LocalBoxFuture<'_, Result<SendResult>>> {
     loop {
         let pending = fixture.start_send(100).await?;
@@ -185,7 +189,7 @@ async fn send_until_disk_low(fixture: &Fixture) -> Result<LocalBoxFuture<'_, Res
             Ok(current_rejection(&fixture.sender))
         });
         tokio::select! {
-            response = &mut response => ensure!(response?.is_accepted(), "the message got a final rejection"),
+            response = &mut response => ensure!(response?.is_accepted(), "the message was rejected permanently"),
             rejection = rejected => {
                 let rejection = rejection?;
                 ensure!(rejection.code == Code::DiskLow && rejection.retryable, "{rejection:?}");
@@ -202,10 +206,12 @@ fn current_rejection(sender: &RecordingClient) -> Option<ServerError> {
     }
 }
 
-/// Goal: a disk without any space left ends the node with a clear error and the mark. The node does not start again before
-/// there is room. Then it comes back, and no accepted message is lost. Method: no reserve. The leader's file system is
-/// filled, which a canary that does not fit proves, and messages are sent until the node ends. The end of the process frees
-/// space (preallocated log, unfinished tables), so the disk is filled again before the restart.
+/// On a completely full disk, the node exits with a clear error and leaves the failure marker. It
+/// does not start until space is freed, and no accepted message is lost.
+///
+/// With no reserve, the leader's file system is filled until a canary file does not fit. Exiting
+/// frees space (the preallocated log and unfinished tables), so the disk is filled again before the
+/// restart.
 #[tokio::test]
 async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
     // The node first uses up the space that was preallocated for its log.
@@ -217,7 +223,7 @@ async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
     fixture.disk(full).fill()?;
     fixture
         .cluster
-        .record_fault(format!("node {full} has no room at all"));
+        .record_fault(format!("the disk of node {full} is full"));
     for _ in 0..BODIES_MAX {
         let pending = fixture.start_send(BODY_BYTES).await?;
         let response = fixture.sender.wait_response(pending, STEP_TIMEOUT).await?;
@@ -227,7 +233,7 @@ async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
         }
     }
     let node = fixture.cluster.local.node_mut(full);
-    let status = with_timeout(STEP_TIMEOUT, "the end of the node", node.wait()).await??;
+    let status = with_timeout(STEP_TIMEOUT, "the node to exit", node.wait()).await??;
     let marker = failure_marker(&node.data_dir());
     let log = fixture.cluster.log(full)?;
     ensure!(status.code() == Some(EXIT_INTERNAL), "{status}: {log}");
@@ -235,7 +241,7 @@ async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
     ensure!(marker.exists(), "there is no {}", marker.display());
 
     println!(
-        "its end gave back {} bytes",
+        "exiting freed {} bytes",
         fixture.disk(full).available_bytes()?
     );
     fixture.disk(full).fill()?;
@@ -249,8 +255,8 @@ async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
 
     fixture.disk(full).free()?;
     fixture.cluster.restart(full).await?;
-    ensure!(!marker.exists(), "the mark is still there");
-    // With another node killed, this node is needed for a majority.
+    ensure!(!marker.exists(), "the failure marker was not removed");
+    // With another node killed, this node is needed for a quorum.
     let other = full % 3 + 1;
     fixture.cluster.kill(other).await?;
     fixture.send(MESSAGES).await?;

@@ -1,4 +1,5 @@
-//! A small ext4 file system in a file that can lose power: unsynced data is gone, including the journal.
+//! A small ext4 file system on a loop device that can simulate a power loss, which discards
+//! unsynced data, including the journal.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,14 +11,16 @@ use crate::system_commands::run;
 
 /// Size of the image, a sparse file.
 const SIZE_BYTES: u64 = 1 << 30;
-/// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` for every directory given. One process does it for all, so
-/// that they stop within microseconds. In Perl, which every Debian has, because an ioctl needs unsafe Rust.
+/// Perl script that calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` on each given
+/// directory. A single process does this so that all stop within microseconds. It uses Perl, which
+/// every Debian system has, because an ioctl would require unsafe Rust.
 const SHUTDOWN_SCRIPT: &str = r#"
     my @open = map { open(my $d, "<", $_) or die "$_: $!"; $d } @ARGV;
     my $flag = pack("L", 2);
     for (@open) { ioctl($_, 0x8004587d, $flag) or die "ioctl: $!"; }
 "#;
-/// File that is written before the power loss and never synced. Its absence afterwards proves the fault.
+/// Name of a file that is written but never synced. Its absence after the power loss proves that
+/// the fault occurred.
 const CANARY: &str = "canary";
 const CANARY_BYTES: usize = 1 << 16;
 
@@ -33,7 +36,10 @@ impl Disk {
     pub(crate) fn create(image: PathBuf, mount: PathBuf) -> Result<Self> {
         let uid = fs::metadata("/proc/self")
             .map(|metadata| std::os::unix::fs::MetadataExt::uid(&metadata));
-        ensure!(uid? == 0, "power loss needs root: it mounts file systems");
+        ensure!(
+            uid? == 0,
+            "simulating a power loss requires root to mount file systems"
+        );
         File::create(&image)?.set_len(SIZE_BYTES)?;
         fs::create_dir_all(&mount)?;
         run(Command::new("mkfs.ext4")
@@ -57,17 +63,17 @@ impl Disk {
     /// Writes the canary without syncing it.
     pub(crate) fn write_canary(&self) -> Result<()> {
         fs::write(self.mount.join(CANARY), vec![b'c'; CANARY_BYTES])
-            .context("cannot write the canary")
+            .context("failed to write the canary")
     }
 
-    /// Mounts the file system again after a power loss. No process may have files open on it.
+    /// Remounts the file system after a power loss. No process may have files open on it.
     pub(crate) fn power_on(&self) -> Result<()> {
         run(Command::new("umount").arg(&self.mount))?;
         self.mount()?;
         let canary = fs::read(self.mount.join(CANARY)).unwrap_or_default();
         ensure!(
             canary != vec![b'c'; CANARY_BYTES],
-            "{} still has unsynced data, so no power was lost",
+            "{} still has unsynced data, so the power loss had no effect",
             self.mount.display()
         );
         let _ = fs::remove_file(self.mount.join(CANARY));
@@ -81,7 +87,7 @@ impl Drop for Disk {
     }
 }
 
-/// All file systems lose power at once.
+/// Cuts power to all file systems simultaneously.
 pub(crate) fn power_off(disks: &[Disk]) -> Result<()> {
     let mounts = disks.iter().map(|disk| disk.mount.as_path());
     run(Command::new("perl")
@@ -89,8 +95,7 @@ pub(crate) fn power_off(disks: &[Disk]) -> Result<()> {
         .args(mounts.map(Path::as_os_str)))
 }
 
-/// Goal: the simulated power loss is real. Method: one synced and one unsynced file; after the power loss only the first
-/// exists.
+/// The simulated power loss is effective: a synced file survives it, and an unsynced file does not.
 #[test]
 fn only_synced_files_survive_a_power_loss() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -109,7 +114,7 @@ fn only_synced_files_survive_a_power_loss() -> Result<()> {
     disks[0].power_on()?;
     ensure!(
         fs::read(&synced)? == b"synced",
-        "the synced file is damaged"
+        "the synced file is corrupt"
     );
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! Tests that need root: file systems that lose power or fill up, syncs that fail or hang.
+//! Tests that require root: file systems that lose power or fill up, and syncs that fail or hang.
 //!
-//! Without root these tests fail with a clear error. `cargo xtask test` skips them without root, and says so.
+//! Without root, these tests fail with a clear error; `cargo xtask test` skips them and prints a
+//! notice.
 
 mod failing_syncs;
 mod full_disk;
@@ -12,9 +13,9 @@ mod tmpfs;
 
 use std::time::Duration;
 
-/// Limit for each step of a test, on a busy machine.
+/// Timeout for each step of a test, long enough for a busy machine.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Exit code of a node that had to stop.
+/// Exit code of a node that stopped because of a fatal error.
 const EXIT_INTERNAL: i32 = 2;
 
 const ANN: &str = "+15550001";

@@ -1,4 +1,4 @@
-//! Power loss of all nodes at once: every accepted message was on the disk.
+//! Simultaneous power loss on all nodes: every accepted message must already be on disk.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::loop_device::{Disk, power_off};
 const ANN: &str = "+15550001";
 const USERS: [&str; 2] = ["+15550002", "+15550003"];
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of accepted messages before the power loss, with more in flight.
+/// Number of messages accepted before the power loss. More are in flight at that point.
 const ACCEPTED_BEFORE_LOSS: usize = 1_000;
 const PIPELINE_DEPTH: usize = 64;
-/// A library that makes every sync do nothing (Debian's `eatmydata`).
+/// Library that turns every sync into a no-op (Debian's `eatmydata`).
 const LIBEATMYDATA: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
 
 /// A cluster with a separate disk for each node.
@@ -27,7 +27,7 @@ struct Fixture {
 }
 
 async fn start_fixture(configure: impl FnOnce(Config) -> Config) -> Result<Fixture> {
-    // The small file systems hold only the nodes' data, so they need no reserve.
+    // These small file systems hold only node data, so they need no reserve.
     let setup = Setup::nodes(3)
         .exclusive()
         .toml("[storage]\ndisk_reserve_percent = 0\n");
@@ -48,7 +48,8 @@ async fn start_fixture(configure: impl FnOnce(Config) -> Config) -> Result<Fixtu
 }
 
 impl Fixture {
-    /// Sends until enough messages are accepted, cuts the power of all three nodes at that moment, and restores it.
+    /// Sends until enough messages are accepted, then immediately cuts power to all three nodes and
+    /// restores it.
     async fn lose_power_under_load(&mut self) -> Result<Vec<Credentials>> {
         let cluster = &mut self.cluster;
         let ann = cluster.add_device(ANN, "phone").await?;
@@ -104,7 +105,7 @@ impl Fixture {
 
     fn has_corrupt_store(&self) -> Result<bool> {
         for node in self.cluster.local.nodes() {
-            if self.cluster.log(node.number())?.contains("damaged") {
+            if self.cluster.log(node.number())?.contains("corrupt") {
                 return Ok(true);
             }
         }
@@ -112,9 +113,10 @@ impl Fixture {
     }
 }
 
-/// Goal: *accepted* means on stable storage on a majority. Method: a pipeline of messages to two offline users. Right after
-/// the thousandth *accepted*, all three file systems are shut down without a flush of their journals. A file that was never
-/// synced must be gone from each, and every accepted message must arrive.
+/// *Accepted* means on stable storage on a majority. Messages are pipelined to two offline users,
+/// and right after the 1,000th *accepted*, all three file systems shut down without flushing their
+/// journals. Each must lose a file that was never synced, yet every accepted message must be
+/// delivered.
 #[tokio::test]
 async fn accepted_messages_survive_power_loss_on_all_nodes() -> Result<()> {
     let mut fixture = start_fixture(|config| config).await?;
@@ -125,13 +127,13 @@ async fn accepted_messages_survive_power_loss_on_all_nodes() -> Result<()> {
     cluster.finish().await
 }
 
-/// Goal: the test above can fail. Method: the same with nodes whose syncs do nothing. Either messages must be missing, or
-/// the cluster must not start.
+/// Negative control for the test above: with syncs disabled, either messages are lost or the
+/// cluster fails to start.
 #[tokio::test]
 async fn power_loss_is_detected_with_syncs_disabled() -> Result<()> {
     ensure!(
         std::path::Path::new(LIBEATMYDATA).exists() || install_libeatmydata(),
-        "{LIBEATMYDATA} is needed: apt-get install libeatmydata1"
+        "{LIBEATMYDATA} is required: apt-get install libeatmydata1"
     );
     let mut fixture = start_fixture(|config| {
         (1..=3).fold(config, |config, k| {
@@ -146,20 +148,21 @@ async fn power_loss_is_detected_with_syncs_disabled() -> Result<()> {
     let offline = fixture.lose_power_under_load().await?;
     let Err(failure) = fixture.restart_and_verify(&offline).await else {
         bail!(
-            "no message was lost although no data was synced, so the test of power loss proves nothing"
+            "no message was lost even with syncs disabled, so the power loss test proves nothing"
         );
     };
     let failure = format!("{failure:#}");
-    // Accounts are as durable as messages. Any other failure would be an error in the test.
+    // Accounts are as durable as messages, so they can be lost too. Any other failure is a bug in
+    // the test.
     let loss_symptoms = ["violations of the contract", "is not among the accounts"];
     ensure!(
         loss_symptoms
             .iter()
             .any(|symptom| failure.contains(symptom))
             || fixture.has_corrupt_store()?,
-        "neither the history nor a node shows the loss: {failure}"
+        "neither the history nor a node's log shows the loss: {failure}"
     );
-    println!("without syncs the loss was noticed, as it should be: {failure}");
+    println!("data loss detected with syncs disabled, as expected: {failure}");
     let Fixture { cluster, disks } = fixture;
     drop(disks);
     cluster.tear_down().await

@@ -1,5 +1,6 @@
-//! Syncs that fail or hang in a real node. strace attaches to the thread that syncs, and returns an error instead of the
-//! kernel, or delays the call. Detaching restores normal syncs at once.
+//! Injects failing or hanging syncs into a real node. strace attaches to the sync thread and either
+//! returns an error in place of the system call or delays it. Detaching immediately restores normal
+//! syncs.
 
 use std::ffi::OsString;
 use std::fs;
@@ -10,14 +11,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::test_cluster::poll_until;
 
-/// Longer than any test: the fault ends when it is healed.
+/// The delay outlasts any test, so the fault persists until it is healed.
 const HANG: &str = "delay_enter=600s";
 const FAIL: &str = "error=EIO";
-/// Name of the node's only thread that syncs.
+/// Name of the only node thread that syncs.
 const SYNC_THREAD: &str = "syncer";
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An active fault. It is healed when dropped.
+/// An active fault, healed on drop.
 #[derive(Debug)]
 pub(crate) struct SyncFault {
     tracer: Child,
@@ -25,12 +26,12 @@ pub(crate) struct SyncFault {
 }
 
 impl SyncFault {
-    /// Makes every sync of the node fail. The trace goes to `directory`.
+    /// Makes all of the node's syncs fail. Writes the trace to `directory`.
     pub(crate) async fn fail(pid: u32, directory: &Path) -> Result<Self> {
         Self::inject(pid, FAIL, directory).await
     }
 
-    /// Makes every sync of the node hang.
+    /// Makes all of the node's syncs hang.
     pub(crate) async fn hang(pid: u32, directory: &Path) -> Result<Self> {
         Self::inject(pid, HANG, directory).await
     }
@@ -46,18 +47,18 @@ impl SyncFault {
             .stdin(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .context("cannot start strace: apt-get install strace")?;
+            .context("failed to start strace: apt-get install strace")?;
         let fault = Self { tracer, trace };
         poll_until(
             ATTACH_TIMEOUT,
-            "strace has hold of the thread",
+            "strace is attached to the thread",
             async || Ok((tracer_pid(pid, thread)? == fault.tracer.id()).then_some(())),
         )
         .await?;
         Ok(fault)
     }
 
-    /// Checks in the trace that a sync got an injected error.
+    /// Verifies from the trace that an error was injected into a sync.
     pub(crate) fn verify_injected(&self) -> Result<()> {
         let trace = fs::read_to_string(&self.trace)?;
         let failed = trace.contains("EIO") && trace.contains("(INJECTED)");
@@ -79,7 +80,8 @@ impl Drop for SyncFault {
     }
 }
 
-/// Words before the command of a node that starts while every sync fails. The trace goes to `trace`.
+/// Returns a command prefix that makes every sync fail from node startup. Writes the trace to
+/// `trace`.
 pub(crate) fn failing_sync_wrapper(trace: &Path) -> Vec<OsString> {
     let args = [
         "strace",
@@ -115,7 +117,7 @@ fn tracer_pid(pid: u32, thread: u32) -> Result<u32> {
         .lines()
         .find_map(|line| line.strip_prefix("TracerPid:"));
     Ok(line
-        .context("the status of the thread has no TracerPid")?
+        .context("no TracerPid in the thread's status")?
         .trim()
         .parse()?)
 }

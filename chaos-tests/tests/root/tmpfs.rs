@@ -1,4 +1,4 @@
-//! A small file system in memory that can be filled completely.
+//! A small in-memory file system that tests can fill completely.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -9,25 +9,25 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::system_commands::run;
 
-/// Block size for the last free pages.
+/// Write size for filling the last free pages.
 const PAGE_BYTES: usize = 4096;
 const CHUNK_BYTES: usize = 1 << 20;
 const BALLAST: &str = "ballast";
 /// Directory for the empty files.
 const EMPTY_FILES_DIR: &str = "files";
-/// Number of inodes. A node needs less than a hundred.
+/// Number of inodes. A node needs fewer than 100.
 const INODES: u64 = 1_000;
-/// File that must not fit into a full file system.
+/// File whose write must fail once the file system is full.
 const CANARY: &str = "canary";
 
-/// A mounted file system of a fixed size. It is unmounted when dropped.
+/// A mounted fixed-size file system, unmounted on drop.
 #[derive(Debug)]
 pub(crate) struct Tmpfs {
     mount: PathBuf,
 }
 
 impl Tmpfs {
-    /// Mounts a file system of `size_mib` MiB on `mount`.
+    /// Mounts a file system of `size_mib` MiB at `mount`.
     pub(crate) fn create(mount: PathBuf, size_mib: u64) -> Result<Self> {
         fs::create_dir_all(&mount)?;
         run(Command::new("mount")
@@ -38,7 +38,7 @@ impl Tmpfs {
         Ok(Self { mount })
     }
 
-    /// Fills the file system until less than this share is free, and checks it.
+    /// Fills the file system until `df` reports less than `percent` percent free.
     pub(crate) fn fill_below(&self, percent: u64) -> Result<()> {
         let mut ballast = self.open_ballast()?;
         loop {
@@ -46,12 +46,12 @@ impl Tmpfs {
             if available * 100 < total * percent {
                 return Ok(());
             }
-            // In steps of half a percent, so that the rest is left for the node.
+            // Write in 0.5% increments, so that the remainder stays available to the node.
             ballast.write_all(&vec![b'b'; total as usize / 200])?;
         }
     }
 
-    /// Creates empty files until less than this share of the inodes is free, and checks it.
+    /// Creates empty files until `df` reports less than `percent` percent of inodes free.
     pub(crate) fn consume_inodes_below(&self, percent: u64) -> Result<()> {
         let files = self.mount.join(EMPTY_FILES_DIR);
         fs::create_dir(&files)?;
@@ -60,15 +60,15 @@ impl Tmpfs {
             if available * 100 < total * percent {
                 return Ok(());
             }
-            // In steps of one percent.
+            // Consume 1% at a time.
             for part in 0..INODES / 100 {
                 File::create(files.join(format!("{number}-{part}")))?;
             }
         }
-        bail!("{} does not run out of inodes", self.mount.display())
+        bail!("failed to exhaust the inodes of {}", self.mount.display())
     }
 
-    /// Fills the file system to the last page. A canary that does not fit proves it.
+    /// Fills the file system to the last page, and verifies that a canary file no longer fits.
     pub(crate) fn fill(&self) -> Result<()> {
         let mut ballast = self.open_ballast()?;
         for bytes in [CHUNK_BYTES, PAGE_BYTES] {
@@ -87,23 +87,23 @@ impl Tmpfs {
         Ok(space.0)
     }
 
-    /// Removes the files that fill the file system.
+    /// Removes the filler files.
     pub(crate) fn free(&self) -> Result<()> {
         let files = self.mount.join(EMPTY_FILES_DIR);
         if files.exists() {
-            fs::remove_dir_all(files).context("cannot remove the empty files")
+            fs::remove_dir_all(files).context("failed to remove the empty files")
         } else {
-            fs::remove_file(self.mount.join(BALLAST)).context("cannot remove the ballast")
+            fs::remove_file(self.mount.join(BALLAST)).context("failed to remove the ballast file")
         }
     }
 
     fn open_ballast(&self) -> Result<File> {
         let path = self.mount.join(BALLAST);
         let file = File::options().create(true).append(true).open(path);
-        file.context("cannot write the ballast")
+        file.context("failed to open the ballast file")
     }
 
-    /// Free and total amount, from two columns of `df`.
+    /// Returns the available and total amounts from the given `df` columns.
     fn query_df(&self, [available, total]: [&str; 2]) -> Result<(u64, u64)> {
         let output = Command::new("df")
             .arg(format!("--output={available},{total}"))
@@ -114,7 +114,7 @@ impl Tmpfs {
         let mut numbers = text.split_whitespace().filter_map(|word| word.parse().ok());
         match (numbers.next(), numbers.next()) {
             (Some(available), Some(total)) => Ok((available, total)),
-            _ => bail!("unexpected output of df: {text}"),
+            _ => bail!("unexpected df output: {text}"),
         }
     }
 }
@@ -125,7 +125,7 @@ impl Drop for Tmpfs {
     }
 }
 
-/// Whether a write failed for lack of space. Any other failure is an error in the test.
+/// Whether a write failed for lack of space. Any other failure is returned as an error.
 fn is_full(write_result: std::io::Result<()>) -> Result<bool> {
     match write_result {
         Ok(()) => Ok(false),
@@ -134,7 +134,7 @@ fn is_full(write_result: std::io::Result<()>) -> Result<bool> {
     }
 }
 
-/// The file that a node leaves after a failed write or sync.
+/// Returns the path of the marker file that a node leaves after a failed write or sync.
 pub(crate) fn failure_marker(data_dir: &Path) -> PathBuf {
     data_dir.join("store/SYNC_FAILED")
 }

@@ -1,4 +1,4 @@
-//! A client's identity: user, device and device key, in a file that only its owner may read.
+//! Client credentials (user, device and device key), stored in a file that only its owner can read.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -17,65 +17,67 @@ mod new_device;
 
 pub use new_device::NewDevice;
 
-/// Bytes of a device key.
+/// Length of a device key, in bytes.
 const KEY_BYTES: usize = 32;
 
-/// What a device needs to connect. The file is `DIR/USER/DEVICE_NAME.json`, mode 0600.
+/// Credentials with which a device authenticates. Stored in `DIR/USER/DEVICE_NAME.json` with
+/// mode 0600.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Credentials {
-    /// The account: a phone number, or a service's name.
+    /// User id, such as an E.164 phone number or the name of a service account.
     pub user: String,
-    /// The device's number, given by the server.
+    /// Device number, assigned by the server.
     pub device: u32,
-    /// The device's name for people.
+    /// Human-readable device name.
     pub device_name: String,
-    /// The secret; the server keeps only its hash.
+    /// Secret device key (32 bytes). The server stores only its hash.
     #[serde(serialize_with = "encode", deserialize_with = "decode")]
     pub key: Bytes,
 }
 
-/// Why credentials could not be read or written.
+/// Error from reading or writing credentials.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CredentialsError {
-    /// A name that cannot be part of a path.
-    #[error("{0:?} cannot be the name of a file: use letters, digits, '.', '_', '-', '+'")]
+    /// The user id or device name is not a valid file name. Valid names consist of letters, digits,
+    /// spaces and `._-+`, and do not start with a dot.
+    #[error("{0:?} is not a valid file name: use letters, digits, '.', '_', '-', '+'")]
     InvalidName(String),
-    /// No device of this user has credentials here.
-    #[error("no credentials in {}: sign up or link this device first, or name another directory", .0.display())]
+    /// No credentials exist at this path.
+    #[error("no credentials in {}: sign up or link this device first, or specify another directory", .0.display())]
     NotFound(PathBuf),
-    /// Several devices, and none was named.
-    #[error("several devices in {}: name one of {names}", dir.display())]
+    /// The user has several devices, and no device name was given.
+    #[error("multiple devices in {}: specify one of {names}", dir.display())]
     Ambiguous {
         /// The user's directory.
         dir: PathBuf,
-        /// The devices, separated by commas.
+        /// Comma-separated device names.
         names: String,
     },
-    /// The file exists already.
-    #[error("{} exists already: remove the device first, or delete the file if no cluster has this device", .0.display())]
+    /// The credentials file already exists.
+    #[error("{} already exists: remove the device first, or delete the file if no cluster has this device", .0.display())]
     AlreadyExists(PathBuf),
-    /// The file does not have the format that this library writes.
+    /// The file is not a valid credentials file.
     #[error("{} is not a credentials file: {source}", path.display())]
     Format {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// What the parser says.
+        /// The JSON error.
         source: serde_json::Error,
     },
-    /// A file operation failed.
+    /// A file system operation failed.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The file or directory.
+        /// Path of the file or directory.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
 impl Credentials {
-    /// Draws a new random key.
+    /// Generates a random 32-byte device key.
     #[must_use]
     pub fn generate_key() -> Bytes {
         let mut key = [0u8; KEY_BYTES];
@@ -83,18 +85,21 @@ impl Credentials {
         Bytes::copy_from_slice(&key)
     }
 
-    /// The path of a device's file.
+    /// Returns the path of a device's credentials file.
     ///
     /// # Errors
-    /// When a name cannot be part of a path.
+    /// [`CredentialsError::InvalidName`] if `user` or `device_name` is not a valid file name.
     pub fn path(dir: &Path, user: &str, device_name: &str) -> Result<PathBuf, CredentialsError> {
         Ok(user_dir(dir, user)?.join(format!("{}.json", validate_name(device_name)?)))
     }
 
-    /// Writes the file atomically, readable by its owner only, and returns its path. Never replaces an existing file.
+    /// Writes the credentials file atomically with mode 0600, and returns its path. Never
+    /// overwrites an existing file.
     ///
     /// # Errors
-    /// When the file exists, or a file operation fails.
+    /// - [`CredentialsError::InvalidName`] if the user id or device name is not a valid file name.
+    /// - [`CredentialsError::AlreadyExists`] if the device already has a credentials file.
+    /// - [`CredentialsError::Io`] if the directory or the file cannot be written.
     pub fn save(&self, dir: &Path) -> Result<PathBuf, CredentialsError> {
         let path = Self::path(dir, &self.user, &self.device_name)?;
         create_private_dir(&user_dir(dir, &self.user)?)?;
@@ -102,10 +107,16 @@ impl Credentials {
         Ok(path)
     }
 
-    /// Reads the file of the named device; without a name, the file of the user's only device.
+    /// Loads the credentials of the named device, or of the user's only device if `device_name` is
+    /// `None`.
     ///
     /// # Errors
-    /// When there is no file, several files exist and no device was named, or the file cannot be read.
+    /// - [`CredentialsError::InvalidName`] if `user` or `device_name` is not a valid file name.
+    /// - [`CredentialsError::NotFound`] if there is no matching file.
+    /// - [`CredentialsError::Ambiguous`] if `device_name` is `None` and the user has several
+    ///   devices.
+    /// - [`CredentialsError::Format`] if the file cannot be parsed.
+    /// - [`CredentialsError::Io`] if the directory or the file cannot be read.
     pub fn load(
         dir: &Path,
         user: &str,
@@ -118,20 +129,23 @@ impl Credentials {
         read(&path)
     }
 
-    /// Removes the file, if it exists, and the key file of an unfinished [`NewDevice`] of this name: a later device
-    /// must not get the old key.
+    /// Removes a device's credentials file, if it exists. Also removes the key of an unfinished
+    /// [`NewDevice`] with this name, so that a later device does not reuse it.
     ///
     /// # Errors
-    /// When a file operation fails.
+    /// - [`CredentialsError::InvalidName`] if `user` or `device_name` is not a valid file name.
+    /// - [`CredentialsError::Io`] if a file cannot be removed.
     pub fn remove(dir: &Path, user: &str, device_name: &str) -> Result<(), CredentialsError> {
         remove_file(&NewDevice::path(dir, user, device_name)?)?;
         remove_file(&Self::path(dir, user, device_name)?)
     }
 
-    /// The same for all devices of a user.
+    /// Calls [`remove`](Self::remove) for every device of a user.
     ///
     /// # Errors
-    /// When a file operation fails.
+    /// - [`CredentialsError::InvalidName`] if `user` or a stored device name is not a valid file
+    ///   name.
+    /// - [`CredentialsError::Io`] if the directory cannot be read or a file cannot be removed.
     pub fn remove_all(dir: &Path, user: &str) -> Result<(), CredentialsError> {
         let user_dir = user_dir(dir, user)?;
         let unfinished = list_names(&user_dir, NewDevice::parse_file_name)?;
@@ -144,10 +158,11 @@ impl Credentials {
         Ok(())
     }
 
-    /// The devices of a user with credentials in `dir`, in the order of their names.
+    /// Returns the sorted names of the user's devices that have credentials in `dir`.
     ///
     /// # Errors
-    /// When the directory cannot be read.
+    /// - [`CredentialsError::InvalidName`] if `user` is not a valid file name.
+    /// - [`CredentialsError::Io`] if the user's directory exists but cannot be read.
     pub fn list_devices(dir: &Path, user: &str) -> Result<Vec<String>, CredentialsError> {
         list_names(&user_dir(dir, user)?, parse_file_name)
     }
@@ -175,7 +190,7 @@ fn user_dir(dir: &Path, user: &str) -> Result<PathBuf, CredentialsError> {
     Ok(dir.join(validate_name(user)?))
 }
 
-/// Accepts one plain path component that is not hidden.
+/// Checks that `name` is a single, non-hidden path component without special characters.
 fn validate_name(name: &str) -> Result<&str, CredentialsError> {
     let mut components = Path::new(name).components();
     let is_normal = matches!(components.next(), Some(Component::Normal(_)));
@@ -201,7 +216,7 @@ fn find_only_file(dir: &Path) -> Result<PathBuf, CredentialsError> {
     }
 }
 
-/// The device's name, from the name of its credentials file.
+/// Extracts the device name from the name of a credentials file.
 fn parse_file_name(file: &str) -> Option<&str> {
     file.strip_suffix(".json")
 }
@@ -236,7 +251,8 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<T, CredentialsError> {
     })
 }
 
-/// Creates a directory that only its owner may use. The directory and the parents created with it are durable.
+/// Creates a directory with mode 0700. The directory and any newly created parents are durable on
+/// return.
 fn create_private_dir(dir: &Path) -> Result<(), CredentialsError> {
     let ancestors = dir.ancestors().filter(|path| !path.as_os_str().is_empty());
     let missing: Vec<&Path> = ancestors.take_while(|path| !path.exists()).collect();
@@ -252,14 +268,14 @@ fn create_private_dir(dir: &Path) -> Result<(), CredentialsError> {
     Ok(())
 }
 
-/// Writes a file durably and atomically, readable by its owner only. Never replaces an existing file.
+/// Writes a file durably and atomically with mode 0600. Never overwrites an existing file.
 fn write_new(path: &Path, content: &impl Serialize) -> Result<(), CredentialsError> {
     let parent = path.parent().unwrap_or(Path::new("."));
     let temp_path = parent.join(format!(".{:016x}.draft", rand::rng().random::<u64>()));
     let result = write_temp_file(&temp_path, content)
         .and_then(|()| link_new(&temp_path, path))
         .and_then(|()| sync_dir(parent));
-    // The draft is either linked under its final name or useless.
+    // The temporary name is no longer needed, whether or not the link succeeded.
     let _ = fs::remove_file(&temp_path);
     result
 }
@@ -289,7 +305,7 @@ fn remove_file(path: &Path) -> Result<(), CredentialsError> {
     }
 }
 
-/// Like a rename, but never replaces a file.
+/// Links the file under its final name. Unlike a rename, this never overwrites a file.
 fn link_new(temp_path: &Path, path: &Path) -> Result<(), CredentialsError> {
     fs::hard_link(temp_path, path).map_err(|source| match source.kind() {
         io::ErrorKind::AlreadyExists => CredentialsError::AlreadyExists(path.to_owned()),
@@ -333,7 +349,7 @@ mod tests {
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         let names: Vec<_> = fs::read_dir(path.parent().unwrap()).unwrap().collect();
-        assert_eq!(names.len(), 1, "no draft is left");
+        assert_eq!(names.len(), 1, "no temporary file remains");
         assert_eq!(
             Credentials::load(dir.path(), &phone.user, None).unwrap(),
             phone

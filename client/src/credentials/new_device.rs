@@ -1,8 +1,9 @@
-//! A device that is being added: its key is on the disk before it is sent to a server.
+//! Crash-safe device registration: the key is persisted before it is sent to a server.
 //!
-//! A server identifies a device by its key's hash, and answers the same name and key with the same device. After a
-//! crash at any point, the same steps find the same key and give the same device. So the server never keeps a device
-//! whose key is lost, and which would hold entries in the queue for ever.
+//! The server identifies a device by the hash of its key, and returns the same device for the same
+//! name and key. After a crash at any point, a retry finds the same key and gets the same device.
+//! The server is therefore never left with a device whose key is lost, which would retain entries
+//! in the queue forever.
 
 use std::path::{Path, PathBuf};
 
@@ -14,9 +15,12 @@ use super::{
     validate_name, write_new,
 };
 
-/// Call [`begin`](Self::begin), have the server add the [`key`](Self::key), then call [`finish`](Self::finish). A
-/// rejected or interrupted attempt can begin again, with the same key; [`Credentials::remove`] deletes the key. Until
-/// then the key is in `DIR/USER/.DEVICE_NAME.adding`, mode 0600.
+/// A device registration in progress.
+///
+/// Call [`begin`](Self::begin), register the [`key`](Self::key) with the server, then call
+/// [`finish`](Self::finish). A rejected or interrupted attempt can be restarted and reuses the key;
+/// [`Credentials::remove`] deletes it. While the registration is pending, the key is stored in
+/// `DIR/USER/.DEVICE_NAME.adding` with mode 0600.
 #[derive(Debug)]
 pub struct NewDevice {
     dir: PathBuf,
@@ -39,10 +43,13 @@ impl std::fmt::Debug for Secret {
 }
 
 impl NewDevice {
-    /// Continues an unfinished attempt, or draws a key and makes it durable.
+    /// Resumes an unfinished registration, or generates and persists a new key.
     ///
     /// # Errors
-    /// [`CredentialsError::Exists`] when the device already has credentials; otherwise when a file operation fails.
+    /// - [`CredentialsError::InvalidName`] if `user` or `device_name` is not a valid file name.
+    /// - [`CredentialsError::AlreadyExists`] if the device already has credentials.
+    /// - [`CredentialsError::Format`] if the key file of an earlier attempt cannot be parsed.
+    /// - [`CredentialsError::Io`] if the key file cannot be read or written.
     pub fn begin(dir: &Path, user: &str, device_name: &str) -> Result<Self, CredentialsError> {
         let path = Self::path(dir, user, device_name)?;
         let credentials_path = Credentials::path(dir, user, device_name)?;
@@ -67,7 +74,7 @@ impl NewDevice {
         })
     }
 
-    /// The key by which the server will identify the device.
+    /// Returns the 32-byte key by which the server will identify the device.
     #[must_use]
     pub fn key(&self) -> Bytes {
         self.secret.key.clone()
@@ -81,10 +88,14 @@ impl NewDevice {
         &self.device_name
     }
 
-    /// Writes the credentials, after the server has added the device under this number. Returns them with the path of their file.
+    /// Saves the credentials with the device number that the server assigned. Returns the
+    /// credentials and the path of their file.
     ///
     /// # Errors
-    /// When a file operation fails, or another process has written credentials of this name.
+    /// - [`CredentialsError::AlreadyExists`] if another process has saved different credentials
+    ///   under this device name.
+    /// - [`CredentialsError::Io`] if the credentials cannot be written or the key file cannot be
+    ///   removed.
     pub fn finish(self, device: u32) -> Result<(Credentials, PathBuf), CredentialsError> {
         let credentials = Credentials {
             user: self.user,
@@ -94,7 +105,7 @@ impl NewDevice {
         };
         let (user, name) = (&credentials.user, &credentials.device_name);
         let path = match credentials.save(&self.dir) {
-            // The same command ran twice at the same time.
+            // The same command ran twice concurrently.
             Err(CredentialsError::AlreadyExists(path)) if file_matches(&path, &credentials) => path,
             saved => saved?,
         };
@@ -110,7 +121,7 @@ impl NewDevice {
         Ok(user_dir(dir, user)?.join(format!(".{}.adding", validate_name(device_name)?)))
     }
 
-    /// The device's name, from the name of its `.adding` file.
+    /// Extracts the device name from the name of an `.adding` file.
     pub(super) fn parse_file_name(file: &str) -> Option<&str> {
         file.strip_prefix('.')?.strip_suffix(".adding")
     }
@@ -143,7 +154,8 @@ mod tests {
         names.collect()
     }
 
-    /// After a crash the drawn key is found again, until the credentials are written. Then the `.adding` file is removed.
+    /// The generated key survives a crash until the credentials are saved. Then the `.adding` file
+    /// is removed.
     #[test]
     fn interrupted_registration_resumes_with_same_key() {
         let dir = tempfile::tempdir().unwrap();
@@ -167,7 +179,8 @@ mod tests {
         assert_eq!(files(dir), ["phone.json"]);
     }
 
-    /// After a crash between the last two steps the credentials exist, and the `.adding` file is removed.
+    /// If a crash leaves both the credentials and the `.adding` file, `begin` fails and removes the
+    /// latter.
     #[test]
     fn finished_registration_cannot_restart() {
         let dir = tempfile::tempdir().unwrap();
@@ -187,7 +200,8 @@ mod tests {
             "{retry:?}"
         );
         assert_eq!(files(dir), ["phone.json"]);
-        // The same command at the same time succeeds, too; another device of that name does not.
+        // A concurrent run of the same command also succeeds; a different device with that name
+        // fails.
         let (same, _) = concurrent.finish(3).unwrap();
         assert_eq!(same, credentials);
         let other = NewDevice {
@@ -204,7 +218,7 @@ mod tests {
         ));
     }
 
-    /// A device that was removed must not come back with its old key.
+    /// A removed device must not be registered again with its old key.
     #[test]
     fn remove_discards_pending_key() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! The table of situations in `proto/conformance.json`, which also explains the steps. The client for the web plays it, too.
+//! Runs the conformance scenarios in `proto/conformance.json`, which also documents the steps. The
+//! TypeScript SDK runs them too.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use tokio::task::JoinHandle;
 use super::server::{MockServer, MockSession, error, wire_cursor, with_timeout};
 use crate::{AttachOptions, Client, Incoming, SendOptions};
 
-/// How far a sending time may be ahead of the server's clock.
+/// Maximum time by which `sent_at_ms` may be ahead of the server's clock.
 const AHEAD_MAX_MS: u64 = 300_000;
 
 #[derive(Deserialize)]
@@ -29,7 +30,7 @@ struct Scenario {
     has_gap: bool,
 }
 
-/// The model server, and what the client has told its caller.
+/// The model server, and the results that the client has reported to its caller.
 struct Model {
     server: MockServer,
     client: Arc<Client>,
@@ -37,13 +38,13 @@ struct Model {
     time_ms: u64,
     revision: u64,
     acknowledged: u64,
-    /// The last attempt of each message, by its name.
+    /// Latest send attempt of each message, by name.
     last_sends: HashMap<String, v1::Send>,
-    /// The last position that each chain has taken.
+    /// Last position consumed by each producer.
     producer_positions: HashMap<u64, u64>,
-    /// By id.
+    /// Statuses for which no receipt was sent, by message id.
     unreported_statuses: HashMap<String, Status>,
-    /// What each message is to become, and the tasks that wait for it.
+    /// Expected outcome of each message, and the tasks that wait for them.
     expected: Vec<String>,
     sent: Vec<JoinHandle<String>>,
     received: Vec<String>,
@@ -72,7 +73,7 @@ impl Model {
         let options = server.options().attach(AttachOptions::default()).watch();
         let mut model = Self {
             server,
-            client: Arc::new(Client::connect(options).expect("sound options")),
+            client: Arc::new(Client::connect(options).expect("valid options")),
             session: None,
             time_ms: 9_000_000,
             revision: 0,
@@ -121,7 +122,7 @@ impl Model {
                     .insert(self.last_sends[name].id.clone(), parse_status(status_name));
             }
             ["missed"] => self.send_receipts(None).await,
-            _ => panic!("an unknown step: {args:?}"),
+            _ => panic!("unknown step: {args:?}"),
         }
     }
 
@@ -153,7 +154,7 @@ impl Model {
                 _ => Status::Accepted,
             };
             self.sent.push(tokio::spawn(async move {
-                let response = handle.await.expect("an answer");
+                let response = handle.await.expect("a result");
                 let response = client
                     .wait_status(&response, target)
                     .await
@@ -219,7 +220,7 @@ impl Model {
         }
     }
 
-    /// Without a receipt, the frame says that receipts are missing.
+    /// Sends a `Receipts` frame. Without a receipt, the frame reports missed receipts.
     async fn send_receipts(&mut self, receipt: Option<v1::Receipt>) {
         self.revision += 1;
         let revision = self.revision;
@@ -246,7 +247,7 @@ impl Model {
         }
     }
 
-    /// Reads one frame. Acknowledgements and questions are answered, and a message is returned.
+    /// Reads one frame. Responds to acks and status queries, and returns messages.
     async fn serve_frame(&mut self) -> Option<v1::Send> {
         match self.session().recv_frame().await {
             client_frame::Frame::Send(send) => {

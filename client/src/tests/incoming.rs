@@ -1,4 +1,4 @@
-//! The user's own queue: every entry once, acknowledgements, read marks.
+//! Tests of the incoming queue: deduplication, acks and read marks.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{AttachOptions, Client, Cursor, Error, Event, Incoming};
 
 fn attached_client(server: &MockServer) -> Client {
     let options = server.options().attach(AttachOptions::default());
-    Client::connect(options).expect("sound options")
+    Client::connect(options).expect("valid options")
 }
 
 fn cursor(seq: u64) -> Cursor {
@@ -26,7 +26,7 @@ async fn recv_seqs(client: &Client, count: usize) -> Vec<u64> {
 async fn recv_ack(session: &mut MockSession) -> u64 {
     match session.recv_frame().await {
         client_frame::Frame::Ack(ack) => ack.cursor.expect("a cursor").seq,
-        other => panic!("expected an ack, not {other:?}"),
+        other => panic!("expected an ack, got {other:?}"),
     }
 }
 
@@ -39,7 +39,8 @@ async fn commit(session: &MockSession, seq: u64) {
         .await;
 }
 
-/// After a reconnect the server delivers unacknowledged entries again. The caller sees each entry once.
+/// The server redelivers unacknowledged entries after a reconnect, but the caller sees each entry
+/// once.
 #[tokio::test]
 async fn drops_redelivered_entries() {
     let mut server = MockServer::start().await;
@@ -57,7 +58,7 @@ async fn drops_redelivered_entries() {
     assert_eq!(
         attach.cursor,
         Some(wire_cursor(1)),
-        "what the caller has said is safe"
+        "attaches with the cursor that the caller acknowledged"
     );
     session.welcome(100, 1).await;
     session.send_entries([2, 3, 4]).await;
@@ -65,8 +66,9 @@ async fn drops_redelivered_entries() {
     assert_eq!(recv_seqs(&client, 2).await, [4, 5]);
 }
 
-/// A session rejects an acknowledgement of entries that only an earlier session delivered. A client that acknowledged
-/// right after a reconnect got a permanent rejection. Found by kills under load.
+/// Regression: a session rejects acks for entries that only an earlier session delivered, so a
+/// client that acknowledged right after a reconnect got a permanent rejection. Found by killing
+/// nodes under load.
 #[tokio::test]
 async fn acks_entries_of_earlier_session_only_after_redelivery() {
     let mut server = MockServer::start().await;
@@ -88,7 +90,8 @@ async fn acks_entries_of_earlier_session_only_after_redelivery() {
     assert_eq!(with_timeout(client.acked(cursor(3))).await, Ok(cursor(3)));
 }
 
-/// One acknowledgement is in flight at a time, then the newest follows. Closing waits until it is committed.
+/// Only one ack is in flight at a time, followed by the newest. `close` waits until that is
+/// committed.
 #[tokio::test]
 async fn close_flushes_acks() {
     let mut server = MockServer::start().await;
@@ -110,8 +113,9 @@ async fn close_flushes_acks() {
     with_timeout(closing).await.expect("closed");
 }
 
-/// The cursor in an answer lies behind expired entries, so it can be ahead of the cursor in the request. The server frees window
-/// room only for what the client acknowledges. A client that did not acknowledge what was committed already never had room again.
+/// The cursor in a response skips expired entries, so it can be ahead of the requested cursor. The
+/// server frees window capacity only for entries that the client acknowledges. A client that did
+/// not acknowledge already committed entries never regained that capacity.
 #[tokio::test]
 async fn acks_already_committed_cursor() {
     let mut server = MockServer::start().await;
@@ -126,7 +130,7 @@ async fn acks_already_committed_cursor() {
     assert_eq!(recv_ack(&mut session).await, 3);
 }
 
-/// A permanent rejection is reported once, not once for each part of the acknowledgement.
+/// A permanent rejection is reported once, not once per partial ack.
 #[tokio::test]
 async fn rejected_partial_ack_fails_whole_ack() {
     let mut server = MockServer::start().await;
@@ -160,7 +164,7 @@ async fn rejected_ack_is_reported_and_not_retried() {
     assert_eq!(recv_ack(&mut session).await, 9);
     session
         .send_frame(server_frame::Frame::Ack(v1::AckResponse {
-            // The cursor of the request. It must not count as committed.
+            // The requested cursor, which must not count as committed.
             cursor: Some(wire_cursor(9)),
             error: Some(error(Code::BadCursor)),
         }))
@@ -177,7 +181,7 @@ async fn rejected_ack_is_reported_and_not_retried() {
     session.assert_silent_for(Duration::from_millis(60)).await;
 }
 
-/// A read mark waits for the acknowledgement before it, and is retried after a retryable rejection.
+/// A read mark waits for the preceding ack, and is retried after a retryable rejection.
 #[tokio::test]
 async fn read_mark_waits_for_ack() {
     let mut server = MockServer::start().await;
@@ -192,7 +196,7 @@ async fn read_mark_waits_for_ack() {
         for failure in [Some(error(Code::Overloaded)), None] {
             let mark = session.recv_frame().await;
             let client_frame::Frame::Read(mark) = mark else {
-                panic!("expected a read mark, not {mark:?}");
+                panic!("expected a read mark, got {mark:?}");
             };
             assert_eq!(mark.up_to, Some(wire_cursor(2)));
             session
@@ -208,8 +212,8 @@ async fn read_mark_waits_for_ack() {
     assert_eq!(marked, Ok(cursor(2)));
 }
 
-/// The client's cursor is of another incarnation, for example after a restore. The client continues at the server's
-/// cursor and reports an event.
+/// If the client's cursor belongs to another incarnation, for example after a restore, the client
+/// resumes at the server's cursor and reports an event.
 #[tokio::test]
 async fn resets_rejected_cursor() {
     let mut server = MockServer::start().await;
@@ -217,7 +221,7 @@ async fn resets_rejected_cursor() {
         cursor: Some(cursor(70)),
         ..AttachOptions::default()
     });
-    let client = Client::connect(options).expect("sound options");
+    let client = Client::connect(options).expect("valid options");
     let mut events = client.events();
     let session = server.accept().await;
     session.goodbye(Code::BadCursor, &[]).await;

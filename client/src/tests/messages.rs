@@ -1,4 +1,4 @@
-//! Sends: order, positions, rejections, windows.
+//! Tests of sending: ordering, positions, rejections and windows.
 
 use std::time::Duration;
 
@@ -31,22 +31,22 @@ async fn send_body(client: &Client, id: &str, body: &'static str) -> SendHandle 
         .expect("taken")
 }
 
-/// E.g. `"a:1 b:QUEUE_FULL"`.
+/// Awaits the results and formats them, for example as `"a:1 b:QUEUE_FULL"`.
 async fn collect_results(handles: Vec<SendHandle>) -> String {
     let mut summary = Vec::new();
     for handle in handles {
-        let response = with_timeout(handle).await.expect("an answer");
+        let response = with_timeout(handle).await.expect("a result");
         summary.push(match (response.message_ref, response.error) {
             (Some(message_ref), None) => format!("{}:{}", response.id, message_ref.seq),
             (_, Some(rejection)) => format!("{}:{}", response.id, rejection.code.as_str_name()),
-            (None, None) => panic!("neither place nor error"),
+            (None, None) => panic!("the result has neither a message ref nor an error"),
         });
     }
     summary.join(" ")
 }
 
-/// The connection breaks with answers outstanding. The unanswered messages are sent again, in order and unchanged, and
-/// every caller gets one answer.
+/// If the connection drops with responses outstanding, pending messages are resent in order and
+/// unchanged, and every caller gets one result.
 #[tokio::test]
 async fn resends_pending_messages_after_reconnect() {
     let mut server = MockServer::start().await;
@@ -77,8 +77,8 @@ async fn resends_pending_messages_after_reconnect() {
     assert_eq!(collect_results(rest).await, "b:2 d:4");
 }
 
-/// One message in the middle is rejected as overloaded, and those behind it get position gaps. When all are answered,
-/// the client sends them again once, from the rejected message on.
+/// A message in the middle is rejected as overloaded, and later ones get position gaps. Once all
+/// responses have arrived, the client resends once, starting at the rejected message.
 #[tokio::test]
 async fn resends_from_expected_position_after_gap() {
     let mut server = MockServer::start().await;
@@ -98,7 +98,7 @@ async fn resends_from_expected_position_after_gap() {
     assert_eq!(collect_results(handles).await, "a:1 b:2 c:3");
 }
 
-/// A stalled conversation does not stop another one.
+/// A stalled conversation does not block another one.
 #[tokio::test]
 async fn stalled_conversation_does_not_block_others() {
     let mut server = MockServer::start().await;
@@ -117,7 +117,7 @@ async fn stalled_conversation_does_not_block_others() {
     drop(bob);
 }
 
-/// The server's window limits messages in flight; the client's own limit applies to callers.
+/// The server's window limits messages in flight, and `pending_max` limits callers.
 #[tokio::test]
 async fn respects_window_and_pending_limit() {
     let mut server = MockServer::start().await;
@@ -125,7 +125,7 @@ async fn respects_window_and_pending_limit() {
         pending_max: 3,
         ..server.options()
     };
-    let client = Client::connect(options).expect("sound options");
+    let client = Client::connect(options).expect("valid options");
     let mut session = server.accept().await;
     session.welcome(2, 0).await;
     let handles = send(&client, "abc").await;
@@ -135,7 +135,7 @@ async fn respects_window_and_pending_limit() {
     let fourth = client.send("bob", "hello", SendOptions::default().id("d"));
     tokio::pin!(fourth);
     let early = tokio::time::timeout(Duration::from_millis(60), &mut fourth).await;
-    assert!(early.is_err(), "the fourth waits for room");
+    assert!(early.is_err(), "the fourth send waits for capacity");
 
     session.accept(&sends[0], 1).await;
     let fourth = with_timeout(fourth).await.expect("taken");
@@ -150,8 +150,8 @@ async fn respects_window_and_pending_limit() {
     assert_eq!(collect_results(vec![fourth]).await, "d:4");
 }
 
-/// A conversation without answers uses only its share of the server's window, and others continue in the rest. After an
-/// answer it continues, too.
+/// A conversation that gets no responses uses only its share of the server's window, and others use
+/// the rest. It resumes after a response.
 #[tokio::test]
 async fn unresponsive_conversation_does_not_exhaust_window() {
     let mut server = MockServer::start().await;
@@ -176,7 +176,8 @@ async fn unresponsive_conversation_does_not_exhaust_window() {
     drop(handles);
 }
 
-/// The same for the client's own limit: a caller that sends to another recipient does not wait.
+/// The client's pending limit is also per conversation: a caller that sends to another recipient
+/// does not wait.
 #[tokio::test]
 async fn unresponsive_conversation_does_not_block_other_callers() {
     let mut server = MockServer::start().await;
@@ -185,14 +186,14 @@ async fn unresponsive_conversation_does_not_block_other_callers() {
         conversation_pending_max: 2,
         ..server.options()
     });
-    let client = client.expect("sound options");
+    let client = client.expect("valid options");
     let mut session = server.welcome().await;
     let handles = send(&client, "ab").await;
     let (_, sends) = session.recv_sends(2).await;
     let third = client.send("bob", "hello", SendOptions::default().id("c"));
     tokio::pin!(third);
     let early = tokio::time::timeout(Duration::from_millis(60), &mut third).await;
-    assert!(early.is_err(), "the third to Bob waits for room");
+    assert!(early.is_err(), "the third send to Bob waits for capacity");
     let carol = send_to(&client, "carol", "x").await;
     let send = session.recv_send().await;
     session.accept(&send, 1).await;
@@ -202,8 +203,9 @@ async fn unresponsive_conversation_does_not_block_other_callers() {
     drop((handles, third));
 }
 
-/// Goal: a shard without a majority delays no caller that sends elsewhere, however many of its users get messages. Method: fill
-/// the pipeline to ten such users one after the other, reject each message for now, and send a message to Carol in between.
+/// A shard without a quorum does not delay sends to other shards, no matter how many of its users
+/// are recipients. The test fills the pipeline for ten such users in turn, rejects each message as
+/// retryable, and sends to Carol in between.
 #[tokio::test]
 async fn stalled_conversations_do_not_block_other_callers() {
     let mut server = MockServer::start().await;
@@ -212,7 +214,7 @@ async fn stalled_conversations_do_not_block_other_callers() {
         conversation_pending_max: 2,
         ..server.options()
     });
-    let client = client.expect("sound options");
+    let client = client.expect("valid options");
     let mut session = server.welcome().await;
     let mut unavailable = error(Code::Unavailable);
     unavailable.retry_after_ms = 600_000;
@@ -235,7 +237,7 @@ async fn stalled_conversations_do_not_block_other_callers() {
     drop(stalled);
 }
 
-/// Two callers use one id: one message is sent, and both get the same answer.
+/// If two callers use the same id, one message is sent and both get the same result.
 #[tokio::test]
 async fn sends_duplicate_id_once() {
     let mut server = MockServer::start().await;
@@ -273,8 +275,8 @@ async fn pending_messages_fail_with_termination_reason() {
     }
 }
 
-/// A body larger than the server accepts is rejected at once and never sent, both before the greeting and after it. The
-/// messages behind it continue on the same session.
+/// A body over the server's limit is rejected locally and never sent, whether it was queued before
+/// or after the handshake. Later messages continue on the same session.
 #[tokio::test]
 async fn rejects_oversized_body_locally() {
     let mut server = MockServer::start().await;

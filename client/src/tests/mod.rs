@@ -1,4 +1,4 @@
-//! The client against a server whose frames are written by the test.
+//! Tests of the client against a mock server whose frames each test scripts.
 
 mod conformance;
 mod incoming;

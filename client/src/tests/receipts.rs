@@ -1,4 +1,4 @@
-//! Waiting for the statuses `Delivered` and `Read`.
+//! Tests of waiting for the `Delivered` and `Read` statuses.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use crate::{Client, Error, SendOptions, SendResult};
 
 async fn start_watching_client() -> (MockServer, Client, MockSession) {
     let mut server = MockServer::start().await;
-    let client = Client::connect(server.options().watch()).expect("sound options");
+    let client = Client::connect(server.options().watch()).expect("valid options");
     let session = server.welcome().await;
     assert!(session.hello.watch && session.hello.attach.is_none());
     (server, client, session)
 }
 
-/// Sends `id`; the server accepts it at `seq`.
+/// Sends the message `id` and has the server accept it at `seq`.
 async fn send_accepted(
     client: &Client,
     session: &mut MockSession,
@@ -29,7 +29,8 @@ async fn send_accepted(
     (send, with_timeout(handle).await.expect("accepted"))
 }
 
-/// Receipts may have been missed before the watch began, so the client asks at once. Receipts settle the rest.
+/// Receipts may have been missed before the watch started, so the client queries immediately. Later
+/// receipts resolve the remaining waits.
 #[tokio::test]
 async fn receipts_resolve_waits() {
     let (_server, client, mut session) = start_watching_client().await;
@@ -37,7 +38,8 @@ async fn receipts_resolve_waits() {
     let (_, first) = send_accepted(&client, &mut session, "a", 1).await;
     let (_, second) = send_accepted(&client, &mut session, "b", 2).await;
     let serve = async {
-        // The client may have sent before or after it handled the notice, so it may ask or not. The result is the same.
+        // The client may have sent before or after it handled `Watching`, so it may or may not
+        // query. The result is the same.
         session.send_receipt(Status::Delivered, 1).await;
         session.send_receipt(Status::Read, 2).await;
         loop {
@@ -62,7 +64,8 @@ async fn receipts_resolve_waits() {
     }
 }
 
-/// Receipts may have been missed before each notice. The client asks for the status of open messages.
+/// Receipts may have been missed before each `Watching` frame, so the client queries the status of
+/// tracked messages.
 #[tokio::test]
 async fn each_watch_queries_tracked_messages() {
     let (mut server, client, mut session) = start_watching_client().await;
@@ -80,7 +83,7 @@ async fn each_watch_queries_tracked_messages() {
             (&send.id, Some(wire_cursor(2)))
         );
         session.respond(&query, Status::Accepted, 2).await;
-        // Again, after a change of leader.
+        // A second watch, as after a leader change.
         session.send_watching().await;
         let query = session.recv_send().await;
         session.respond(&query, Status::Delivered, 2).await;
@@ -90,7 +93,7 @@ async fn each_watch_queries_tracked_messages() {
     assert_eq!(result.expect("settled").status, Status::Delivered);
 }
 
-/// A conversation whose questions are rejected or get no answer delays only its own questions.
+/// Rejected or pending queries delay only their own conversation.
 #[tokio::test]
 async fn blocked_queries_do_not_delay_other_conversations() {
     let (mut server, client, mut session) = start_watching_client().await;
@@ -125,9 +128,9 @@ async fn blocked_queries_do_not_delay_other_conversations() {
         session.assert_silent_for(Duration::from_millis(60)).await;
         bob_queries
     };
-    // Two of Bob's three questions stay unanswered. Carol's is asked and answered meanwhile.
+    // Two of Bob's three queries stay pending, while Carol's completes.
     let queries = tokio::select! {
-        _ = bob_waits => panic!("nothing of Bob's was answered"),
+        _ = bob_waits => panic!("none of Bob's queries got a response"),
         (result, queries) = async { tokio::join!(with_timeout(carol_wait), with_timeout(serve)) } => {
             assert_eq!(result.expect("settled").status, Status::Delivered);
             queries
@@ -135,7 +138,8 @@ async fn blocked_queries_do_not_delay_other_conversations() {
     };
     assert_eq!(queries.len(), 2, "{queries:?}");
 
-    // The rejected questions pause for long. The client still asks about open messages in another conversation.
+    // The rejected queries back off for a long time. The client still queries messages in another
+    // conversation.
     let mut overloaded = error(v1::Code::Overloaded);
     overloaded.retry_after_ms = 600_000;
     for query in &queries {
@@ -158,8 +162,8 @@ async fn blocked_queries_do_not_delay_other_conversations() {
     assert_eq!(result.expect("settled").status, Status::Delivered);
 }
 
-/// A watermark does not cover messages that were reported expired before. So a message of an earlier watch waits for
-/// the answer to its question.
+/// A watermark does not cover messages already reported as expired, so a message from an earlier
+/// watch waits for the response to its query.
 #[tokio::test]
 async fn watermark_does_not_mask_expiry() {
     let (mut server, client, mut session) = start_watching_client().await;
@@ -180,7 +184,8 @@ async fn watermark_does_not_mask_expiry() {
     assert_eq!(result.expect("settled").status, Status::Expired);
 }
 
-/// Goal: a message that is delivered while an earlier one still waits is reported, and the earlier one is not.
+/// A message delivered ahead of an earlier one is reported as delivered, and the earlier one is
+/// not.
 #[tokio::test]
 async fn reports_out_of_order_delivery() {
     let (_server, client, mut session) = start_watching_client().await;
@@ -218,7 +223,7 @@ async fn reports_out_of_order_delivery() {
     assert_eq!(second.expect("settled").status, Status::Delivered);
 }
 
-/// A question that no server can answer any more ends the wait.
+/// The wait fails if the server no longer remembers the message.
 #[tokio::test]
 async fn wait_fails_when_id_is_too_old() {
     let (mut server, client, mut session) = start_watching_client().await;

@@ -1,4 +1,4 @@
-//! A real gRPC server in this process. Each session is passed to the test, which reads and writes its frames.
+//! An in-process gRPC server. It hands each session to the test, which reads and writes the frames.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::{Client, Credentials, Options};
 
-/// Time-out for everything that a test waits for.
+/// Timeout for every wait in a test.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct MockServer {
@@ -30,7 +30,7 @@ impl Drop for MockServer {
     }
 }
 
-/// The server's side of one session. Dropping it ends the session.
+/// The server side of a session. Dropping it closes the session.
 pub(super) struct MockSession {
     pub(super) hello: v1::Hello,
     inbound: Streaming<ClientFrame>,
@@ -51,7 +51,7 @@ impl Messaging for Service {
         let Some(client_frame::Frame::Hello(hello)) =
             inbound.message().await?.and_then(|frame| frame.frame)
         else {
-            return Err(Status::invalid_argument("no hello"));
+            return Err(Status::invalid_argument("expected a hello"));
         };
         let (outbound, frames) = mpsc::channel(64);
         let session = MockSession {
@@ -62,7 +62,7 @@ impl Messaging for Service {
         self.0
             .send(session)
             .await
-            .map_err(|_| Status::unavailable("the test is over"))?;
+            .map_err(|_| Status::unavailable("the test has finished"))?;
         Ok(Response::new(Box::pin(ReceiverStream::new(frames))))
     }
 }
@@ -87,15 +87,16 @@ impl MockServer {
         }
     }
 
-    /// The next session, before its greeting.
+    /// Accepts the next session without sending a `Welcome`.
     pub(super) async fn accept(&mut self) -> MockSession {
         timeout(TIMEOUT, self.sessions.recv())
             .await
-            .expect("a session in time")
-            .expect("the server runs")
+            .expect("timed out waiting for a session")
+            .expect("the server is running")
     }
 
-    /// The next session, greeted with a large window and with the cursor at the start.
+    /// Accepts the next session, and sends a `Welcome` with a large window and the cursor at the
+    /// start.
     pub(super) async fn welcome(&mut self) -> MockSession {
         let session = self.accept().await;
         session.welcome(100, 0).await;
@@ -107,7 +108,7 @@ impl MockServer {
     }
 
     pub(super) fn client(&self) -> Client {
-        Client::connect(self.options()).expect("sound options")
+        Client::connect(self.options()).expect("valid options")
     }
 }
 
@@ -126,12 +127,12 @@ pub(super) fn options(servers: Vec<String>) -> Options {
 }
 
 impl MockSession {
-    /// Greets with a window that one conversation may use completely.
+    /// Sends a `Welcome` without a per-conversation limit.
     pub(super) async fn welcome(&self, in_flight_max: u32, committed: u64) {
         self.send_welcome(in_flight_max, 0, committed, None).await;
     }
 
-    /// Greets with this session epoch.
+    /// Sends a `Welcome` with this session epoch.
     pub(super) async fn welcome_with_epoch(
         &self,
         in_flight_max: u32,
@@ -141,7 +142,7 @@ impl MockSession {
         self.send_welcome(in_flight_max, 0, committed, epoch).await;
     }
 
-    /// Greets with a window of which one conversation may use this share.
+    /// Sends a `Welcome` with this per-conversation share of the window.
     pub(super) async fn welcome_with_share(&self, in_flight_max: u32, conversation_max: u32) {
         self.send_welcome(in_flight_max, conversation_max, 0, None)
             .await;
@@ -171,13 +172,14 @@ impl MockSession {
         self.outbound
             .send(Ok(ServerFrame { frame: Some(frame) }))
             .await
-            .expect("the client is there");
+            .expect("the client is connected");
     }
 
-    /// Sends what a frame of a later version is to this client: one without a known content.
+    /// Sends a frame without known content, which is how the client sees a frame from a newer
+    /// version.
     pub(super) async fn send_unknown_frame(&self) {
         let sent = self.outbound.send(Ok(ServerFrame { frame: None })).await;
-        sent.expect("the client is there");
+        sent.expect("the client is connected");
     }
 
     pub(super) async fn goodbye(self, code: v1::Code, servers: &[String]) {
@@ -189,14 +191,14 @@ impl MockSession {
         .await;
     }
 
-    /// The next frame that is not a ping. Pings are answered.
+    /// Returns the next frame other than a ping, responding to pings along the way.
     pub(super) async fn recv_frame(&mut self) -> client_frame::Frame {
         loop {
             let frame = timeout(TIMEOUT, self.inbound.message())
                 .await
-                .expect("a frame in time")
-                .expect("the session lives")
-                .expect("the session goes on");
+                .expect("timed out waiting for a frame")
+                .expect("the stream has no error")
+                .expect("the session is open");
             match frame.frame.expect("a known frame") {
                 client_frame::Frame::Ping(ping) => {
                     let pong = v1::Pong { nonce: ping.nonce };
@@ -210,11 +212,12 @@ impl MockSession {
     pub(super) async fn recv_send(&mut self) -> v1::Send {
         match self.recv_frame().await {
             client_frame::Frame::Send(send) => send,
-            other => panic!("expected a send, not {other:?}"),
+            other => panic!("expected a send, got {other:?}"),
         }
     }
 
-    /// The next `count` sends; their ids and positions as `"a1 b2"`, and the frames.
+    /// Receives `count` sends. Returns their ids and positions, formatted as `"a1 b2"`, and the
+    /// frames.
     pub(super) async fn recv_sends(&mut self, count: usize) -> (String, Vec<v1::Send>) {
         let mut sends = Vec::new();
         for _ in 0..count {
@@ -227,7 +230,7 @@ impl MockSession {
         (labels.join(" "), sends)
     }
 
-    /// Answers pings until the client ends the session.
+    /// Responds to pings until the client closes the session.
     pub(super) async fn respond_to_pings(&mut self) {
         while let Ok(Some(frame)) = self.inbound.message().await {
             if let Some(client_frame::Frame::Ping(ping)) = frame.frame {
@@ -237,14 +240,16 @@ impl MockSession {
         }
     }
 
-    /// The next frame of any kind. Pings are not answered.
+    /// Returns the next frame of any kind, without responding to pings.
     pub(super) async fn recv_any_frame(&mut self) -> client_frame::Frame {
         let frame = timeout(TIMEOUT, self.inbound.message()).await;
-        let frame = frame.expect("a frame in time").expect("the session lives");
+        let frame = frame
+            .expect("timed out waiting for a frame")
+            .expect("the stream has no error");
         frame.and_then(|frame| frame.frame).expect("a known frame")
     }
 
-    /// Fails if the client sends anything but pings.
+    /// Panics if the client sends anything but pings for this duration.
     pub(super) async fn assert_silent_for(&mut self, duration: Duration) {
         let received = timeout(duration, self.recv_frame()).await;
         assert!(received.is_err(), "unexpected {received:?}");
@@ -336,7 +341,7 @@ pub(super) fn position_gap(expected_position: u64) -> v1::Error {
     }
 }
 
-/// Fails instead of waiting for ever.
+/// Awaits `future`, and panics instead of hanging.
 pub(super) async fn with_timeout<F: Future>(future: F) -> F::Output {
-    timeout(TIMEOUT, future).await.expect("in time")
+    timeout(TIMEOUT, future).await.expect("timed out")
 }

@@ -1,4 +1,4 @@
-//! Sessions: which server a client uses, and when a session ends.
+//! Tests of server selection and session termination.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ async fn termination_reports_reason() {
     }
 }
 
-/// A server that is gone, and a server that accepts connections and never speaks, cost one attempt each.
+/// A server that is down and one that accepts connections but never responds cost one attempt each.
 #[tokio::test]
 async fn fails_over_to_other_servers() {
     let mut server = MockServer::start().await;
@@ -46,7 +46,7 @@ async fn fails_over_to_other_servers() {
             server.address.to_string(),
         ])
     })
-    .expect("sound options");
+    .expect("valid options");
     let _session = server.welcome().await;
     assert_eq!(with_timeout(client.ready()).await.as_deref(), Ok("node-1"));
     assert_eq!(client.connection_state(), None);
@@ -64,7 +64,7 @@ async fn follows_goodbye_redirect() {
     let _session = second.welcome().await;
 }
 
-/// The client gives up an open connection on which nothing arrives any more.
+/// The client drops an open connection on which nothing arrives.
 #[tokio::test]
 async fn reconnects_after_idle_timeout() {
     let mut server = MockServer::start().await;
@@ -73,17 +73,18 @@ async fn reconnects_after_idle_timeout() {
         idle_timeout: Duration::from_millis(150),
         ..server.options()
     };
-    let _client = Client::connect(options).expect("sound options");
+    let _client = Client::connect(options).expect("valid options");
     let silent = server.welcome().await;
-    // The client connects again while the first session is still open.
+    // The client reconnects while the first session is still open.
     let mut second = server.accept().await;
     second.welcome(100, 0).await;
-    // Answered pings keep the session open.
+    // Pongs keep the session alive.
     second.assert_silent_for(Duration::from_millis(500)).await;
     drop(silent);
 }
 
-/// A frozen or disconnected host rejects nothing. The next server is asked long before the first attempt times out.
+/// A frozen or disconnected host does not refuse connections. The client tries the next server long
+/// before the first attempt times out.
 #[tokio::test]
 async fn unresponsive_server_does_not_delay_failover() {
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
@@ -95,18 +96,18 @@ async fn unresponsive_server_does_not_delay_failover() {
             connect_timeout: Duration::from_secs(3600),
             ..options(servers.map(|server| server.to_string()).into())
         };
-        let client = Client::connect(options).expect("sound options");
+        let client = Client::connect(options).expect("valid options");
         let handle = client.send("bob", "x", SendOptions::default().id("a"));
         let handle = handle.await.expect("taken");
         let mut session = server.welcome().await;
         let send = session.recv_send().await;
         session.accept(&send, 1).await;
-        assert!(with_timeout(handle).await.expect("an answer").is_accepted());
+        assert!(with_timeout(handle).await.expect("a result").is_accepted());
     }
 }
 
-/// Regression: after a sleep of the machine new messages were dated too early by the length of the sleep. They were
-/// rejected permanently if the sleep was longer than the server remembers ids. A short sleep does not end the session.
+/// Regression: after system sleep, new messages were backdated by the length of the sleep, and were
+/// permanently rejected if it exceeded the dedup window. A short sleep does not end the session.
 #[tokio::test]
 async fn message_timestamp_includes_system_sleep() {
     let mut server = MockServer::start().await;
@@ -116,12 +117,13 @@ async fn message_timestamp_includes_system_sleep() {
     simulate_suspend(Duration::from_secs(5));
     let _handle = client.send("bob", "x", SendOptions::default()).await;
     let send = session.recv_send().await;
-    // The server's time in the greeting was 1,000,000 ms.
+    // The server time in the `Welcome` was 1,000,000 ms.
     let age = send.sent_at_ms.checked_sub(1_005_000);
     assert!(age.is_some_and(|age| age < 60_000), "{}", send.sent_at_ms);
 }
 
-/// Regression: time-outs do not run during a sleep, so the client waited for a connection that its server had closed before.
+/// Regression: timeouts do not advance during system sleep, so the client waited on a connection
+/// that the server had already closed.
 #[tokio::test]
 async fn reconnects_after_long_system_sleep() {
     let mut server = MockServer::start().await;
@@ -134,12 +136,12 @@ async fn reconnects_after_long_system_sleep() {
     let send = second.recv_send().await;
     second.accept(&send, 1).await;
     let response = with_timeout(handle.expect("taken")).await;
-    assert!(response.expect("an answer").is_accepted());
-    // Held open until here, although the client has left this session.
+    assert!(response.expect("a result").is_accepted());
+    // Kept open until now, although the client has abandoned this session.
     drop(first);
 }
 
-/// The server answers pings, but a message gets no answer for too long.
+/// The server responds to pings, but not to a message.
 #[tokio::test]
 async fn reconnects_after_response_timeout() {
     let mut server = MockServer::start().await;
@@ -148,7 +150,7 @@ async fn reconnects_after_response_timeout() {
         response_timeout: Duration::from_millis(200),
         ..server.options()
     };
-    let client = Client::connect(options).expect("sound options");
+    let client = Client::connect(options).expect("valid options");
     let handle = client.send("bob", "x", SendOptions::default().id("a"));
     let handle = handle.await.expect("taken");
     let mut first = server.welcome().await;
@@ -157,7 +159,7 @@ async fn reconnects_after_response_timeout() {
     let mut second = server.welcome().await;
     let send = second.recv_send().await;
     second.accept(&send, 1).await;
-    assert!(with_timeout(handle).await.expect("an answer").is_accepted());
+    assert!(with_timeout(handle).await.expect("a result").is_accepted());
 }
 
 #[tokio::test]
@@ -165,7 +167,7 @@ async fn connection_state_reports_cause() {
     let closed = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = closed.local_addr().expect("bound").to_string();
     drop(closed);
-    let client = Client::connect(options(vec![address])).expect("sound options");
+    let client = Client::connect(options(vec![address])).expect("valid options");
     let state = async {
         loop {
             match client.connection_state() {
@@ -189,23 +191,24 @@ async fn rejects_invalid_options() {
     }
 }
 
-/// No server is reachable, and closing does not wait for one.
+/// `close` does not wait for a server if none is reachable.
 #[tokio::test]
 async fn close_without_session_returns_promptly() {
-    let client = Client::connect(options(vec!["127.0.0.1:1".to_owned()])).expect("sound options");
+    let client = Client::connect(options(vec!["127.0.0.1:1".to_owned()])).expect("valid options");
     let handle = client.send("bob", "x", SendOptions::default()).await;
     with_timeout(client.close()).await;
     let result = with_timeout(handle.expect("taken")).await;
     assert!(matches!(result, Err(Error::Closed)));
 }
 
-/// Regression: a client was displaced by its own older session, whose request to attach arrived later. Now each session
-/// sends a first frame, which shows that its client is there, and names the epoch of the client's first session.
+/// Regression: a client was displaced by its own older session, whose attach request arrived late.
+/// Each session now sends a first frame to prove that its client is alive, and includes the epoch
+/// of the client's first session.
 #[tokio::test]
 async fn each_session_sends_first_frame_and_client_epoch() {
     let mut server = MockServer::start().await;
     let options = server.options().attach(AttachOptions::default());
-    let _client = Client::connect(options).expect("sound options");
+    let _client = Client::connect(options).expect("valid options");
     let epoch = |counter| {
         Some(Epoch {
             term: 1,
@@ -215,23 +218,23 @@ async fn each_session_sends_first_frame_and_client_epoch() {
     };
     for (counter, expected) in [(1, None), (5, epoch(1)), (7, epoch(1))] {
         let mut session = server.accept().await;
-        let attach = session.hello.attach.clone().expect("it attaches");
+        let attach = session.hello.attach.clone().expect("an attach request");
         assert!(attach.on_first_frame);
-        assert_eq!(attach.client, expected, "that of the first session");
+        assert_eq!(attach.client, expected, "the epoch of the first session");
         session.welcome_with_epoch(100, 0, epoch(counter)).await;
         let first = session.recv_any_frame().await;
         assert!(matches!(first, client_frame::Frame::Ping(_)), "{first:?}");
     }
 }
 
-/// Goal: a client goes on with a newer server. It ignores an unknown frame, hands over a message of an unknown kind, and goes by the flag
-/// of an unknown error code.
+/// A client works with a newer server: it ignores an unknown frame, delivers a message of an
+/// unknown kind, and follows the `retryable` flag of an unknown error code.
 #[tokio::test]
 async fn unknown_frames_kinds_and_codes_do_not_end_a_session() {
     const UNKNOWN: i32 = 1_000;
     let mut server = MockServer::start().await;
     let client =
-        Client::connect(server.options().attach(AttachOptions::default())).expect("sound options");
+        Client::connect(server.options().attach(AttachOptions::default())).expect("valid options");
     let mut session = server.welcome().await;
     session.send_unknown_frame().await;
     let envelope = Some(v1::Envelope {
@@ -265,6 +268,6 @@ async fn unknown_frames_kinds_and_codes_do_not_end_a_session() {
     }
     let response = with_timeout(response.expect("a handle"))
         .await
-        .expect("an answer");
+        .expect("a result");
     assert!(response.error.is_some_and(|error| !error.retryable));
 }

@@ -1,6 +1,8 @@
-//! libFuzzer for the target that `ROOST_FUZZ_TARGET` names. Without this variable, prints the names of all targets.
+//! Runs libFuzzer on the target named by `ROOST_FUZZ_TARGET`. If the variable is unset, prints the
+//! names of all targets.
 //!
-//! Writes the target's seeds into the directory `corpus`. `cargo xtask fuzz` starts it, with libFuzzer's own arguments.
+//! Writes the target's seeds to the `corpus` directory. `cargo xtask fuzz` starts this binary with
+//! libFuzzer's own arguments.
 
 #![no_main]
 
@@ -16,7 +18,7 @@ static CHOSEN: OnceLock<Target> = OnceLock::new();
 fuzz_target!(
     init: select_target(),
     |input: &[u8]| {
-        let target = CHOSEN.get().expect("chosen at the start");
+        let target = CHOSEN.get().expect("the target is selected at startup");
         (target.read)(input);
     }
 );
@@ -27,9 +29,9 @@ fn select_target() {
         ALL.iter().for_each(|target| println!("{}", target.name));
         exit(i32::from(!name.is_empty()));
     };
-    fs::create_dir_all("corpus").expect("the directory can be written");
+    fs::create_dir_all("corpus").expect("failed to create the corpus directory");
     for (number, seed) in (target.seeds)().iter().enumerate() {
-        fs::write(format!("corpus/seed-{number}"), seed).expect("the directory can be written");
+        fs::write(format!("corpus/seed-{number}"), seed).expect("failed to write a seed");
     }
     CHOSEN.get_or_init(|| *target);
 }

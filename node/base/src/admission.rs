@@ -1,9 +1,9 @@
-//! The admission table: who pays for each request, what it costs, and whether its response can
-//! reveal that an account exists.
+//! The admission table: who is charged for each request, what it costs, and whether its response
+//! can reveal that an account exists.
 //!
 //! An edge translates each RPC, HTTP route and XMPP stanza into session [frames](frame),
-//! [queries](query) and [commands](command), and has no other way to a shard. These three matches
-//! are exhaustive, so a new request either pays by an existing entry or does not compile.
+//! [queries](query) and [commands](command), and has no other access to a shard. All three matches
+//! are exhaustive, so a new request is either priced by an existing entry or does not compile.
 //! `limiter` enforces the table, and `docs/SECURITY.md` explains it.
 
 #![deny(clippy::wildcard_enum_match_arm)]
@@ -19,12 +19,12 @@ use roost_proto::v1::client_frame::Frame;
 use crate::limits::Quota;
 use crate::types::{ShardId, UserId};
 
-/// A rate limit that each user or client network has. The numbers are used between nodes.
+/// A per-user or per-network rate limit. The discriminants are part of the peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Budget {
-    /// Messages, read marks and signals.
+    /// Messages, read marks and ephemeral events.
     Messages = 1,
-    /// The entries and signals that a user causes for group members and contacts.
+    /// Entries and ephemeral events that a user generates for group members and contacts.
     FanOut = 2,
     /// Reads, and the later steps of an upload.
     Requests = 3,
@@ -32,13 +32,13 @@ pub enum Budget {
     Changes = 4,
     /// Reads of other users' profiles and published items.
     Profiles = 5,
-    /// Requests for a PIN, including the rejected ones.
+    /// PIN requests, including rejected ones.
     PinRequests = 6,
-    /// Attempts to enter a PIN.
+    /// PIN verification attempts.
     PinAttempts = 7,
-    /// Attempts to enter the code that links a device.
+    /// Attempts to redeem a link code.
     LinkAttempts = 8,
-    /// Logins with wrong credentials.
+    /// Logins with invalid credentials.
     FailedLogins = 9,
     /// SMS whose PINs were not verified.
     UnverifiedSms = 10,
@@ -46,19 +46,19 @@ pub enum Budget {
     Sms = 11,
 }
 
-/// The place where a budget is counted, and its size.
+/// Scope in which a budget is enforced, and its quota.
 #[derive(Clone, Copy, Debug)]
 pub enum BudgetScope {
-    /// Each node counts separately. For budgets that only protect the CPU and the log.
+    /// Enforced separately on each node. For budgets that only protect the CPU and the log.
     PerNode(Quota),
-    /// The leader of the user's shard counts for all nodes.
+    /// Enforced cluster-wide by the leader of the user's shard.
     PerCluster(Quota),
-    /// Derived from the settings, by `limiter/message_rates.rs` and `limiter/sms.rs`.
+    /// Derived from the settings by `limiter/message_rates.rs` and `limiter/sms.rs`.
     Configured,
 }
 
 impl Budget {
-    /// Returns the size of the budget.
+    /// Returns the budget's scope and quota.
     #[must_use]
     pub const fn scope(self) -> BudgetScope {
         match self {
@@ -77,7 +77,7 @@ impl Budget {
         }
     }
 
-    /// Returns the metric label of the budget.
+    /// Returns the budget's metric label.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
@@ -95,48 +95,49 @@ impl Budget {
     }
 }
 
-/// The users about whom each user may learn whether they have an account: one address book at once.
-/// This budget takes most of a day to refill, so it is in the replicated state.
+/// Per-user quota of account existence lookups; the burst covers one address book. This budget
+/// takes most of a day to refill, so it is part of the replicated state.
 pub const LOOKUPS: Quota = Quota::per_hour(100, 2_100);
 
-/// The price of a request, for the user or the network that makes it.
+/// Cost of a request, charged to the user or network that makes it.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost<'a> {
     /// The budget that is charged one unit.
     pub budget: Option<Budget>,
-    /// Further work, which is charged if it is done.
+    /// Additional work, charged only if it is performed.
     pub effect: Effect,
     /// The accounts whose existence the response can reveal.
     pub reveals: Reveals<'a>,
-    /// The responses of one call can exceed a megabyte, so a user has few such calls at a time.
+    /// Whether the responses to one call can exceed a megabyte. Each user may have only a few such
+    /// calls in flight.
     pub is_large: bool,
 }
 
-/// Work of a command whose amount only the shard knows.
+/// Additional work caused by a command. Only the shard knows the amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// None.
+    /// No additional work.
     None,
-    /// Entries for the members of a group. Rejected while [`Budget::FanOut`] is in debt.
+    /// Entries for group members. Rejected while [`Budget::FanOut`] is overdrawn.
     FanOut,
     /// An SMS.
     Sms,
 }
 
-/// The accounts whose existence a response can reveal. Each costs one of [`LOOKUPS`], once.
+/// The accounts whose existence a response can reveal. Each is charged once against [`LOOKUPS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reveals<'a> {
     /// The response is the same whether or not another user has an account.
     Nothing,
-    /// Charged if this user has no account, so that ordinary use is free. While the budget is
-    /// spent, the request is rejected in both cases unless the caller knows the user.
+    /// Charged only if this user has no account, so ordinary use is free. While the budget is
+    /// exhausted, the request is rejected either way, unless the caller already knows the user.
     Account(&'a str),
     /// Charged in advance for all of these users.
     Accounts(&'a [String]),
 }
 
 impl<'a> Cost<'a> {
-    /// No client can cause the request, or a frame has paid for it.
+    /// Cost of a request that clients cannot trigger, or that was already charged as a frame.
     const FREE: Self = Self {
         budget: None,
         effect: Effect::None,
@@ -167,16 +168,16 @@ impl<'a> Cost<'a> {
     }
 }
 
-/// The price of a frame: one message of [`Budget::Messages`].
+/// Cost of a frame: one message from [`Budget::Messages`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessageCost {
-    /// Size of the body.
+    /// Body size.
     pub bytes: usize,
-    /// The message is for a group.
+    /// Whether the message is sent to a group.
     pub fans_out: bool,
 }
 
-/// Returns the price of a session's frame, or `None` if it is free.
+/// Returns the cost of a session frame, or `None` if it is free.
 #[must_use]
 pub fn frame(frame: &Frame) -> Option<MessageCost> {
     match frame {
@@ -185,14 +186,14 @@ pub fn frame(frame: &Frame) -> Option<MessageCost> {
             fans_out: UserId::is_group(&send.to),
         }),
         Frame::Read(_) | Frame::Ephemeral(_) => Some(MessageCost::default()),
-        // They free resources, and a session merges them into one command at a time.
+        // Acks free resources, and a session coalesces them into one command at a time.
         Frame::Ack(_) | Frame::ReceiptAck(_) => None,
-        // A wrong Hello costs `FailedLogins`, and a right one takes a session slot.
+        // A failed Hello is charged to `FailedLogins`, and a successful one takes a session slot.
         Frame::Hello(_) | Frame::Ping(_) => None,
     }
 }
 
-/// Returns the price of a query to a shard's leader.
+/// Returns the cost of a query to a shard leader.
 #[must_use]
 pub fn query<'a>(query: &'a Query) -> Cost<'a> {
     let profile_read_cost = |user: &'a str, by: &str| {
@@ -215,9 +216,9 @@ pub fn query<'a>(query: &'a Query) -> Cost<'a> {
         | Query::ReadGroups(_)
         | Query::ReadGroupReceipts(_)
         | Query::ReadMedia(_) => Cost::of(Budget::Requests),
-        // Paid by a frame, or by `FailedLogins` afterwards.
+        // Already charged as a frame, or charged to `FailedLogins` afterward.
         Query::Ephemeral(_) | Query::Authenticate(_) => Cost::FREE,
-        // Priced by its command.
+        // Charged according to its command.
         Query::Propose(_) => Cost::FREE,
         Query::Charge(_)
         | Query::ReadLookups(_)
@@ -231,28 +232,30 @@ pub fn query<'a>(query: &'a Query) -> Cost<'a> {
     }
 }
 
-/// The properties of a command.
+/// Admission policy of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy<'a> {
-    /// The price for the client that causes the command.
+    /// Cost for the client that triggers the command.
     pub cost: Cost<'a>,
-    /// The user in whose fair share of the leader's queue the command counts. `None` for commands
-    /// of the cluster, and for those that anyone can cause in a user's name.
+    /// The user whose fair share of the leader's queue the command counts toward. `None` for
+    /// internal commands, and for commands that anyone can trigger in a user's name.
     pub payer: Option<&'a str>,
-    /// The user whose rows the command changes. `None` if its module checks each user itself.
+    /// The user whose rows the command changes. `None` if the command's module checks each user
+    /// itself.
     pub subject: Option<&'a str>,
-    /// Number of queues or messages that the command changes. Limits the size of a batch.
+    /// Number of queues or messages that the command changes. Used to limit the batch size.
     pub items: usize,
-    /// The command adds messages to queues, so it is rejected while the disk is low.
+    /// Whether the command adds messages to queues. Such commands are rejected while disk space is
+    /// low.
     pub adds_messages: bool,
-    /// The outcome depends on shard time, so the leader must know the time first.
+    /// Whether the outcome depends on shard time, so that the leader must establish the time first.
     pub needs_time: bool,
-    /// The feature level that a replica needs to apply the command.
+    /// Feature level that a replica needs to apply the command.
     pub level: u32,
 }
 
 impl<'a> Policy<'a> {
-    /// A command of the cluster itself that exists since the first feature level.
+    /// Policy of an internal command that is available at the first feature level.
     const INTERNAL: Self = Self {
         cost: Cost::FREE,
         payer: None,
@@ -263,7 +266,7 @@ impl<'a> Policy<'a> {
         level: 1,
     };
 
-    /// A command about `user` that does not count in that user's share.
+    /// Policy of a command that affects `user` but does not count toward their share.
     const fn for_subject(user: &'a str) -> Self {
         Self {
             subject: Some(user),
@@ -271,7 +274,7 @@ impl<'a> Policy<'a> {
         }
     }
 
-    /// A command of `user` about their own rows.
+    /// Policy of a command that `user` issues for their own rows.
     const fn for_owner(user: &'a str) -> Self {
         Self {
             payer: Some(user),
@@ -279,7 +282,8 @@ impl<'a> Policy<'a> {
         }
     }
 
-    /// A change of `user`'s account by one of its devices, or by an administrator if that is 0.
+    /// Policy of a change to `user`'s account by one of its devices, or by an administrator if
+    /// `by_device` is 0.
     const fn account_change(user: &'a str, by_device: u32) -> Self {
         match by_device {
             0 => Self::for_subject(user),
@@ -300,7 +304,7 @@ impl<'a> Policy<'a> {
     }
 }
 
-/// Returns the properties of a command.
+/// Returns the admission policy of a command.
 #[must_use]
 #[inline]
 pub fn command(command: &Command) -> Policy<'_> {
@@ -350,7 +354,8 @@ pub fn command(command: &Command) -> Policy<'_> {
         Command::SetLock(set) => Policy::account_change(&set.user, set.by_device).requiring_time(),
         Command::SetPush(set) => Policy::account_change(&set.user, set.by_device),
         Command::SetContact(set) => Policy::account_change(&set.user, set.by_device),
-        // Nothing comes back from a peer who has no account, or does not reply.
+        // Reveals nothing: a peer without an account is indistinguishable from one who does not
+        // reply.
         Command::Subscribe(subscribe) => {
             Policy::account_change(&subscribe.user, subscribe.by_device)
         }
@@ -412,7 +417,7 @@ pub fn command(command: &Command) -> Policy<'_> {
 fn group_change_cost(change: &ChangeGroup) -> Cost<'_> {
     let cost = Cost::of(Budget::Changes);
     match &change.action {
-        // The member list shows who has joined.
+        // The member list reveals who has joined.
         Some(Action::Create(edit) | Action::Edit(edit) | Action::Manage(edit)) => cost
             .with_effect(Effect::FanOut)
             .with_reveals(Reveals::Accounts(&edit.add)),

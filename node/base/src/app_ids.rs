@@ -1,11 +1,12 @@
-//! The ids that an app has for its own users and groups, as ids of Roost.
+//! Maps an app's own user and group ids to Roost ids.
 //!
-//! An id gets a prefix, so it is never that of a phone number or a service, and a reversible encoding into the alphabet of
-//! [`UserId`]. Small letters, digits, `.` and `-` stay. A capital letter becomes `_` and the small letter. Any other byte of ASCII
-//! becomes `_` and two hexadecimal digits, and any other byte of UTF-8 `__` and two digits.
+//! Each id is prefixed, so that it cannot collide with a phone number or service account, and
+//! reversibly encoded into the [`UserId`] alphabet. Lowercase letters, digits, `.` and `-` are
+//! unchanged. An uppercase letter becomes `_` plus the lowercase letter. Any other ASCII byte
+//! becomes `_` plus two hex digits, and any other UTF-8 byte becomes `__` plus two hex digits.
 //!
-//! An id whose encoding is too long becomes `_9` and the first 40 hexadecimal digits of its SHA-256
-//! instead. No encoding begins like that.
+//! If the encoding is too long, the id becomes `_9` plus the first 40 hex digits of its SHA-256
+//! instead. No regular encoding starts that way.
 
 use std::fmt::Write as _;
 
@@ -13,39 +14,40 @@ use sha2::{Digest as _, Sha256};
 
 use crate::types::{APP_GROUP_PREFIX, APP_USER_PREFIX, UserId};
 
-/// How programs write the ids of the app, and how Roost does.
+/// Pairs of an external prefix, as backends write it, and the corresponding Roost prefix.
 const PREFIXES: [(&str, &str); 2] = [("user:", APP_USER_PREFIX), ("group:", APP_GROUP_PREFIX)];
 
-/// Maximum bytes of an id of the app, as of `sub` in OpenID Connect Core 1.0, section 2.
+/// Maximum size of an app's user or group id in bytes. Matches the limit for `sub` in OpenID
+/// Connect Core 1.0, section 2.
 const ID_BYTES_MAX: usize = 255;
 
-/// An id of the app that Roost cannot use.
+/// Error for an id or address that cannot be mapped to a Roost id.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error(
-    "an address is user:ID or group:ID with 1 to 255 bytes of the app's own id, a phone number, or the name of a service"
+    "an address must be user:ID or group:ID with an ID of 1 to 255 bytes, a phone number, or the name of a service account"
 )]
 pub struct InvalidAppId;
 
-/// The account of the app's user with this id.
+/// Returns the Roost id of the app user with this id.
 ///
 /// # Errors
-/// If the id is empty or too long.
+/// Fails if the id is empty or too long.
 pub fn user(id: &str) -> Result<UserId, InvalidAppId> {
     encode(APP_USER_PREFIX, id)
 }
 
-/// The app's group with this id.
+/// Returns the Roost id of the app group with this id.
 ///
 /// # Errors
-/// As [`user`].
+/// Fails if the id is empty or too long.
 pub fn group(id: &str) -> Result<UserId, InvalidAppId> {
     encode(APP_GROUP_PREFIX, id)
 }
 
-/// Reads an address as programs write it: `user:ID` or `group:ID` with an id of the app, or any id of Roost.
+/// Parses an external address: `user:ID` or `group:ID` with an app id, or any Roost id.
 ///
 /// # Errors
-/// If it is none of these.
+/// Fails if the address has none of these forms.
 pub fn parse(address: &str) -> Result<UserId, InvalidAppId> {
     let mut prefixes = PREFIXES.iter();
     match prefixes
@@ -56,12 +58,12 @@ pub fn parse(address: &str) -> Result<UserId, InvalidAppId> {
     }
 }
 
-/// An id of Roost as programs write it. [`parse`] gives the same id back.
+/// Formats a Roost id as an external address. Inverse of [`parse`].
 #[must_use]
 pub fn address(user: &str) -> String {
     let to_external = |(external, internal): &(&str, &str)| {
         let id = decode(user.strip_prefix(internal)?)?;
-        // An administrator can make an account whose name only looks encoded.
+        // An administrator can create an account whose name merely looks encoded.
         (encode(internal, &id).ok()?.as_str() == user).then(|| format!("{external}{id}"))
     };
     let external_address = PREFIXES.iter().find_map(to_external);
@@ -78,7 +80,7 @@ fn encode(prefix: &str, id: &str) -> Result<UserId, InvalidAppId> {
             ..0x80 => write!(encoded, "_{byte:02x}"),
             0x80.. => write!(encoded, "__{byte:02x}"),
         };
-        result.expect("a string takes any text");
+        result.expect("writing to a String cannot fail");
     }
     if !(1..=ID_BYTES_MAX).contains(&id.len()) {
         return Err(InvalidAppId);
@@ -135,9 +137,11 @@ mod tests {
     }
 
     proptest! {
-        /// Goal: two ids of the app never share an account, and none has that of a phone number, a service or a group.
+        /// Two app ids never map to the same account, and none maps to the id of a phone number,
+        /// service account or group.
         ///
-        /// Every generated id fits in 59 bytes: an ASCII character takes up to 3, and U+00E9 takes 8.
+        /// Every generated id fits in 59 bytes: an ASCII character takes up to 3, and U+00E9
+        /// takes 8.
         #[test]
         fn app_id_round_trips_through_user_id(
             id in "[a-cA-C0-9_.:+@\\x00]{1,19}|[a-cA-C0-9_.:+@\\x00\u{e9}]{1,7}"

@@ -1,10 +1,12 @@
-//! The log of administrators' commands: `admin.log` in the data directory of the node that has taken them, one JSON object per line.
+//! Audit log of admin commands: `admin.log` in the data directory of the node that received them,
+//! one JSON object per line.
 //!
-//! A line is synced before its command is carried out, and the command fails if that is impossible.
-//! A change of an account gets a second line with its outcome, which `roost restore --replay`
-//! reads. A line names an account by a keyed hash, never by its phone number.
+//! Each record is synced before its command runs, and the command fails if the sync does. An
+//! account change gets a second record with its outcome, which `roost restore --replay` reads.
+//! Records identify accounts by a keyed hash, never by phone number.
 //!
-//! The node never deletes lines. It opens the file for each line, so the operator can rotate it.
+//! The node never deletes records. It reopens the file for each record, so the operator can rotate
+//! it.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -16,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::ClusterSecret;
 
-/// What an administrator has asked for.
+/// The action that an administrator requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs, reason = "named after the commands")]
@@ -27,7 +29,7 @@ pub enum Action {
     Suspend,
     Resume,
     Unlock,
-    /// Only in lists for a restoration: users block others themselves.
+    /// Appears only in replay lists for a restore, because blocking is done by users.
     Block,
     GrantToken,
     RevokeToken,
@@ -42,34 +44,36 @@ pub enum Action {
     FinishUpgrade,
     ChangeAdminToken,
     Backup,
-    /// Calls with a wrong admin token.
+    /// Calls with an invalid admin token.
     Rejected,
 }
 
-/// A line of the log.
+/// One line of the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuditRecord {
-    /// By the node's clock (RFC 3339, UTC).
+    /// Timestamp from the node's clock (RFC 3339, UTC).
     #[serde(default)]
     pub time: String,
-    /// What was asked for.
+    /// The requested action.
     pub command: Action,
-    /// See [`name_of`].
+    /// Pseudonym of the account; see [`audit_id`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub account: String,
-    /// The device, token, node or shard that the command is about; the blocked user; or the number of rejected calls.
+    /// The device, token, node or shard that the command targets; the blocked user; or the number
+    /// of rejected calls.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Absent in the line that precedes the command.
+    /// Absent in the record written before the command runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,
-    /// Set if a restore has applied this line and copied it here: the start of this cluster's log.
+    /// The start of this cluster's log. Set only if a restore replayed this record and copied it
+    /// here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replayed_at: Option<Position>,
 }
 
-/// The result of a change of an account. A change whose result is unknown gets no second line.
+/// Result of an account change. No second record is written if the result is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
@@ -79,41 +83,42 @@ pub enum Outcome {
     Rejected,
 }
 
-/// A position in the Raft log of a shard. It orders changes and backups without clocks.
+/// A position in a shard's Raft log. Orders changes and backups without relying on clocks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Position {
-    /// The id of the cluster.
+    /// Cluster id.
     pub cluster: String,
-    /// The shard of the account.
+    /// The account's shard.
     pub shard: u32,
-    /// The Raft term. A restored cluster continues with higher terms than its backup has.
+    /// Raft term. A restored cluster continues with higher terms than those in its backup.
     pub term: u64,
-    /// The log index.
+    /// Log index.
     pub index: u64,
 }
 
-/// What stands for an account in the log: `#` and 32 hexadecimal digits.
+/// Returns the pseudonym of an account in the audit log: `#` followed by 32 hex digits.
 #[must_use]
 pub fn audit_id(secret: &ClusterSecret, user: &str) -> String {
     format!("#{:032x}", u128::from_be_bytes(secret.user_hash(user).0))
 }
 
-/// The log of one node.
+/// The audit log of one node.
 #[derive(Debug)]
 pub struct AuditLog(Mutex<PathBuf>);
 
 impl AuditLog {
-    /// The log in this data directory.
+    /// Creates a handle to the audit log in `data_dir`.
     #[must_use]
     pub fn new(data_dir: &Path) -> Self {
         Self(Mutex::new(data_dir.join("admin.log")))
     }
 
-    /// Appends a line and syncs it. Blocks.
+    /// Appends a record and syncs it. Blocks the calling thread.
     ///
     /// # Errors
-    /// The disk is full or fails. No partial line is left if the file can still be truncated.
+    /// Fails if the disk is full or faulty. No partial line remains as long as the file can be
+    /// truncated.
     pub fn append(&self, record: &AuditRecord) -> io::Result<()> {
         let mut json = serde_json::to_vec(record)?;
         json.push(b'\n');
@@ -126,7 +131,7 @@ impl AuditLog {
         if let (0, Some(directory)) = (length, path.parent()) {
             File::open(directory)?.sync_all()?;
         }
-        // Concurrent commands share a sync.
+        // Unlock first, so that concurrent commands can share a sync.
         drop(path);
         file.sync_data()
     }

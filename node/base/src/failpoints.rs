@@ -1,25 +1,29 @@
-//! Deliberate breaks of promises in test builds. They show that the tests notice broken promises.
+//! Failpoints that deliberately violate guarantees in test builds, to prove that the tests detect
+//! such violations.
 //!
-//! Without the feature `failpoints`, [`on`] is a constant `false`, and its uses compile to nothing. With the feature, a
-//! process breaks the one promise that `ROOST_FAILPOINT` names, and none without that variable. `tests/it/mutation_tests.rs` names the
-//! violation that each break must raise. A wrong clock, a slow disk and a later version break no promise, and have their own variables.
+//! Without the `failpoints` feature, [`on`] is a constant `false` and its uses compile to nothing.
+//! With the feature, a process enables the single failpoint named by `ROOST_FAILPOINT`, if any.
+//! `tests/it/mutation_tests.rs` lists the violation that each failpoint must trigger. Clock skew, a
+//! slow disk and a newer version violate no guarantee, and have their own variables.
 
 #[cfg(all(feature = "failpoints", not(debug_assertions)))]
-compile_error!("the feature `failpoints` breaks promises on purpose: no release may contain it");
+compile_error!(
+    "the `failpoints` feature deliberately violates guarantees and must not be enabled in release builds"
+);
 
 macro_rules! failpoints {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
-        /// One deliberate break.
+        /// A failpoint: one deliberate violation of a guarantee.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Failpoint {
             $($(#[$doc])* $name,)*
         }
 
         impl Failpoint {
-            /// All breaks.
+            /// All failpoints.
             pub const ALL: &'static [Self] = &[$(Self::$name),*];
 
-            /// The break's name in `ROOST_FAILPOINT`.
+            /// Returns the failpoint's name in `ROOST_FAILPOINT`.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -31,40 +35,40 @@ macro_rules! failpoints {
 }
 
 failpoints! {
-    /// Requests for a sync are answered without one.
+    /// Sync requests are acknowledged without syncing.
     NoSync = "no-sync",
-    /// A vote is answered but not written.
+    /// A vote is granted but not persisted.
     VoteNotSaved = "vote-not-saved",
-    /// A leader counts a follower that does not answer as one that has stored the entries.
+    /// A leader counts an unresponsive follower as having stored the entries.
     CommitAlone = "commit-alone",
-    /// A leader serves reads and attachments without checking that it still leads.
+    /// A leader serves reads and attachments without confirming its leadership.
     StaleReads = "stale-reads",
-    /// Data from other replicas, including snapshots, is accepted without a check of its checksums.
+    /// Data from other replicas, including snapshots, is accepted without verifying its checksums.
     SnapshotUnchecked = "snapshot-unchecked",
     /// A row is returned even if its checksum is wrong.
     RowUnchecked = "row-unchecked",
-    /// A replica whose store is lost returns under its old id.
+    /// A replica whose store was lost rejoins under its old id.
     IdReused = "id-reused",
     /// An entry is deleted as soon as the first device has acknowledged it.
     DeletedEarly = "deleted-early",
-    /// An id that was answered before is treated as new.
+    /// A duplicate message id is treated as new.
     NoDedup = "no-dedup",
     /// A message is accepted at any position.
     NoOrder = "no-order",
-    /// An acknowledgement of entries that were never handed out is accepted.
+    /// An ack for entries that were never delivered is accepted.
     CursorUnchecked = "cursor-unchecked",
-    /// Outbox rows are trimmed once they are sent, even if their destination does not have them.
+    /// Outbox rows are trimmed once they are sent, even if the destination has not received them.
     OutboxTrimmed = "outbox-trimmed",
-    /// Outbox rows that come again are applied again.
+    /// Redelivered outbox rows are applied again.
     RowsRepeated = "rows-repeated",
-    /// Shard time follows the leader's clock without a limit.
+    /// Shard time follows the leader's clock without any limit.
     AnyClock = "any-clock",
 }
 
-/// The break that this process makes.
+/// Returns the failpoint enabled in this process, if any.
 ///
 /// # Panics
-/// When `ROOST_FAILPOINT` names no known break.
+/// Panics if `ROOST_FAILPOINT` names an unknown failpoint.
 #[cfg(feature = "failpoints")]
 #[must_use]
 pub fn chosen() -> Option<Failpoint> {
@@ -74,18 +78,18 @@ pub fn chosen() -> Option<Failpoint> {
     *CHOSEN.get_or_init(|| {
         let name = std::env::var("ROOST_FAILPOINT").ok()?;
         let known = Failpoint::ALL.iter().find(|known| known.name() == name);
-        Some(*known.unwrap_or_else(|| panic!("ROOST_FAILPOINT={name}: there is no such break")))
+        Some(*known.unwrap_or_else(|| panic!("ROOST_FAILPOINT={name}: unknown failpoint")))
     })
 }
 
-/// Always `None`: this build cannot break anything.
+/// Always `None`, because this build has no failpoints.
 #[cfg(not(feature = "failpoints"))]
 #[must_use]
 pub const fn chosen() -> Option<Failpoint> {
     None
 }
 
-/// Whether this process breaks this promise.
+/// Whether the given failpoint is enabled in this process.
 #[cfg(feature = "failpoints")]
 #[must_use]
 pub fn on(which: Failpoint) -> bool {
@@ -99,26 +103,28 @@ pub const fn on(_: Failpoint) -> bool {
     false
 }
 
-/// Records the keys of connections between nodes in the file that `SSLKEYLOGFILE` names, so that tests can read the traffic.
+/// Returns a key log that writes the TLS keys of peer connections to the file named by
+/// `SSLKEYLOGFILE`, so that tests can decrypt the traffic.
 #[cfg(feature = "failpoints")]
 #[must_use]
 pub fn key_log() -> std::sync::Arc<dyn rustls::KeyLog> {
     std::sync::Arc::new(rustls::KeyLogFile::new())
 }
 
-/// Records nothing.
+/// Returns a no-op key log.
 #[cfg(not(feature = "failpoints"))]
 #[must_use]
 pub fn key_log() -> std::sync::Arc<dyn rustls::KeyLog> {
     std::sync::Arc::new(rustls::NoKeyLog {})
 }
 
-/// The wall clock that this process sees when the real clock shows `right_ms`, in milliseconds since the Unix epoch.
-/// The file that `ROOST_FAILPOINT_CLOCK` names holds the error as two numbers: the milliseconds that the clock is ahead,
-/// and the milliseconds that it gains in every second since the file was written.
+/// Returns the wall clock time that this process sees when the real time is `right_ms`, in
+/// milliseconds since the Unix epoch. The file named by `ROOST_FAILPOINT_CLOCK` specifies the skew
+/// as two numbers: the offset in milliseconds, and the drift in milliseconds per second since the
+/// file was written.
 ///
 /// # Panics
-/// When the file does not hold two numbers.
+/// Panics if the file does not contain two numbers.
 #[cfg(feature = "failpoints")]
 #[must_use]
 pub fn wall_clock_ms(right_ms: u64) -> u64 {
@@ -138,22 +144,27 @@ pub fn wall_clock_ms(right_ms: u64) -> u64 {
         let gained_ms = seconds * gains_ms.parse::<f64>().ok()?;
         Some(ahead_ms.parse::<i64>().ok()? + gained_ms as i64)
     };
-    let ahead_ms = ahead_ms()
-        .unwrap_or_else(|| panic!("{}: expected two numbers for a wrong clock", file.display()));
+    let ahead_ms = ahead_ms().unwrap_or_else(|| {
+        panic!(
+            "{}: expected two numbers, the clock offset and drift",
+            file.display()
+        )
+    });
     right_ms.saturating_add_signed(ahead_ms)
 }
 
-/// The real clock.
+/// Returns the real time unchanged.
 #[cfg(not(feature = "failpoints"))]
 #[must_use]
 pub const fn wall_clock_ms(right_ms: u64) -> u64 {
     right_ms
 }
 
-/// Additional time for each sync of this process. The file that `ROOST_FAILPOINT_SYNCS` names holds it in milliseconds.
+/// Returns the delay added to each sync in this process. The file named by `ROOST_FAILPOINT_SYNCS`
+/// specifies it in milliseconds.
 ///
 /// # Panics
-/// When the file does not hold a number.
+/// Panics if the file does not contain a number.
 #[cfg(feature = "failpoints")]
 #[must_use]
 pub fn sync_delay() -> std::time::Duration {
@@ -167,8 +178,8 @@ pub fn sync_delay() -> std::time::Duration {
     };
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let delay_ms = text.trim().parse();
-    let delay_ms =
-        delay_ms.unwrap_or_else(|_| panic!("{}: not a number of milliseconds", file.display()));
+    let delay_ms = delay_ms
+        .unwrap_or_else(|_| panic!("{}: expected a number of milliseconds", file.display()));
     std::time::Duration::from_millis(delay_ms)
 }
 
@@ -179,7 +190,8 @@ pub const fn sync_delay() -> std::time::Duration {
     std::time::Duration::ZERO
 }
 
-/// By how many feature levels this process pretends to be ahead: 1 if `ROOST_FAILPOINT_NEXT_LEVEL` is set and not empty.
+/// Returns the number of feature levels by which this process pretends to be ahead: 1 if
+/// `ROOST_FAILPOINT_NEXT_LEVEL` is set and not empty.
 #[cfg(feature = "failpoints")]
 #[must_use]
 pub fn levels_ahead() -> u32 {

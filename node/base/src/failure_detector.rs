@@ -1,24 +1,25 @@
-//! Judges which nodes and shards are at fault. It takes observations with their times, never reads a clock, and only returns
-//! verdicts. Its callers act on them:
+//! Failure detection for nodes and shards. The detectors take timestamped observations, never read
+//! a clock, and only return verdicts, which the callers act on:
 //!
-//! | fault | verdict | what follows |
+//! | fault | verdict | consequence |
 //! |---|---|---|
-//! | a sync hangs on this node | `sync_max` | no heartbeats, and its replicas serve nothing |
-//! | it, or every thread of the node, hangs for a minute | [`SYNC_STUCK`] | the process reports that it is not alive |
-//! | this node hears no other node | [`CutOff`] | its sessions go to other nodes, and it is not ready |
-//! | a shard has no majority | [`NO_MAJORITY_MAX`] | its nodes are ready without it |
-//! | a leader hears no majority | [`QUORUM_SILENCE_MAX`] | it serves no reads and no attachments |
-//! | a node's disk is far slower than the others' | [`is_slow`] | it gives up its leaderships |
-//! | another node is silent for longer than a restart takes | [`AWAY_AFTER`] | moves of replicas to it are withdrawn |
-//! | another node has a full or slow disk or a wrong clock, or stops | [`Recovery`] | it gets no leadership |
-//! | a leader does not answer | [`Answers::silent_at`] | the router asks another node |
-//! | a shard does not answer | [`Answers::is_silent`] | sessions give up what exceeds the share of such shards |
-//! | a node finds no leader of an account's shard | [`NO_LEADER_MAX`] | the session goes to another node |
-//! | a node refuses connections | `Peers::lost` | requests go through other nodes |
+//! | a sync stalls on this node | `sync_max` | no heartbeats, and its replicas serve nothing |
+//! | that sync, or every thread, stalls for a minute | [`SYNC_STUCK_TIMEOUT`] | the liveness check fails |
+//! | this node has no contact with any other | [`PartitionDetector`] | it redirects its sessions and is not ready |
+//! | a shard has no majority | [`NO_MAJORITY_MAX`] | its nodes become ready without it |
+//! | a leader loses contact with its majority | [`QUORUM_SILENCE_MAX`] | it serves no reads or attachments |
+//! | a node's disk is far slower than the others | [`is_slow`] | it transfers leadership away |
+//! | a peer is silent for longer than a restart takes | [`NODE_DOWN_TIMEOUT`] | moves to it are canceled |
+//! | a peer has a full or slow disk or clock skew, or is stopping | [`HealthTracker`] | it receives no leadership |
+//! | a leader does not respond | [`ResponseTracker::silent_at`] | the router tries another node |
+//! | a shard does not respond | [`ResponseTracker::is_silent`] | sessions shed load beyond the share for such shards |
+//! | a node finds no leader for an account's shard | [`NO_LEADER_MAX`] | the session is redirected |
+//! | a node refuses connections | `Peers::unreachable_nodes` | requests are routed through other nodes |
 //!
-//! The callers are `replica/readiness.rs` and `context/mod.rs` for this node, `replica/clock/peer_health.rs` and `controller/mod.rs` for
-//! other nodes, `replica/leadership.rs` for what a leader may serve, and `router/leader_cache.rs` for where a shard's leader is. The
-//! time-outs of elections are in `Timing`, those of links in `peer`.
+//! The callers are `replica/readiness.rs` and `context/mod.rs` for this node,
+//! `replica/clock/peer_health.rs` and `controller/mod.rs` for peers, `replica/leadership.rs` for
+//! what a leader may serve, and `router/leader_cache.rs` for leader discovery. Election timeouts
+//! are in `Timing`, and link timeouts are in `peer`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,74 +28,82 @@ use tokio::time::Instant;
 
 use crate::types::NodeId;
 
-/// A process with a sync that takes longer than this is stuck, and only a restart can help.
+/// Sync duration after which the process counts as stuck and needs a restart.
 pub const SYNC_STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum difference between a node's wall clock and the majority's, in milliseconds. Beyond it, shard time ignores the clock,
-/// and the node gives up its leaderships. Clocks with a time service are far closer, so only a wrong clock is that far off.
+/// Maximum offset between a node's wall clock and the majority's, in milliseconds. Beyond it, shard
+/// time ignores the clock and the node transfers leadership away. Synchronized clocks are far
+/// closer, so only a faulty clock reaches this limit.
 pub const CLOCK_OFFSET_MAX_MS: u64 = 30_000;
 
-/// A leader that has heard from no quorum for longer than this may have a successor.
+/// Maximum time without contact with a quorum before a leader must assume that it may have been
+/// replaced.
 pub const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// A shard that has not answered for this long is silent. An election takes less, so a change of leader is no silence.
+/// Time without a response after which a shard counts as silent. Longer than an election, so a
+/// leader change does not trigger it.
 pub const SHARD_SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// A replica that has heard neither a leader nor a majority for this long does not keep its node from being ready, unless the node
-/// hears no other node at all. It is longer than a starting node needs to hear its leaders.
+/// Time without contact with a leader or a majority after which a replica no longer blocks its
+/// node's readiness, unless the node has no contact with any other node. Longer than a starting
+/// node needs to reach its leaders.
 pub const NO_MAJORITY_MAX: Duration = Duration::from_secs(10);
 
-/// A node that has answered no request for a shard for this long is silent. It is longer than for a shard: a node that is
-/// only busy answers late, and a second request would add to its load.
+/// Time without any response for a shard after which a node counts as silent. Longer than the limit
+/// for a shard, because a busy node responds late and a second request would add to its load.
 pub const NODE_SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// How long a node looks for the leader of a session's account. An election takes less time: the node may be cut off from the
-/// shard, and other nodes serve the client better.
+/// Maximum time that a node spends finding the leader for a session's account. Longer than an
+/// election, so exceeding it suggests that the node is partitioned from the shard and that another
+/// node would serve the client better.
 pub const NO_LEADER_MAX: Duration = Duration::from_secs(3);
 
-/// What a node has reported about itself is ignored after this time. Each node is asked once a second.
+/// Maximum age of a node's health report; older reports are ignored. Each node is polled once per
+/// second.
 pub const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// A node that has been silent for this long is away: a restart takes less time, also that of most hosts.
+/// Silence after which a node counts as down. Longer than a process restart and most host reboots.
 pub const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A node that was at fault gets leaderships back after this time without a fault.
+/// Time for which a faulty node must stay healthy before it regains leadership.
 pub const HEALTHY_PERIOD: Duration = Duration::from_secs(5);
 
-/// A disk on which a sync takes less time is never slow.
+/// Sync latency below which a disk never counts as slow.
 const SLOW_SYNC_MIN: Duration = Duration::from_millis(100);
 
-/// A slow disk needs so many times as long as the others.
+/// Factor by which a disk must be slower than the others to count as slow.
 const SLOW_SYNC_FACTOR: u32 = 10;
 
-/// Whether a disk is far slower than most others. The durations are those of usual syncs, zero if not known. One other disk
-/// cannot tell.
+/// Whether a disk is far slower than most others. The arguments are typical sync latencies, or zero
+/// if unknown. Requires at least two other disks for comparison.
 pub fn is_slow(sync: Duration, others: impl IntoIterator<Item = Duration>) -> bool {
     let measured = others.into_iter().filter(|sync| !sync.is_zero());
     let mut others: Vec<Duration> = measured.collect();
     others.sort_unstable();
-    // Of two others, the slower one counts.
+    // With two other disks, this picks the slower one.
     let median = others.get(others.len() / 2).copied().unwrap_or_default();
     others.len() >= 2 && sync >= SLOW_SYNC_MIN && sync >= SLOW_SYNC_FACTOR * median
 }
 
-/// A node is cut off after a silence of this many longest election time-outs. The other nodes have new leaders by then.
+/// Silence, in multiples of the maximum election timeout, after which a node counts as partitioned.
+/// By then the other nodes have elected new leaders.
 const PARTITION_ELECTION_TIMEOUTS: u32 = 3;
 
-/// Consecutive checks that must find silence. A node that was frozen first sees a long silence, because it has not yet read
-/// what the other nodes sent meanwhile.
+/// Number of consecutive checks that must detect silence. A node that was paused initially sees a
+/// long silence, because it has not yet read what its peers sent in the meantime.
 const PARTITION_CHECKS: u32 = 4;
 
-/// Whether this node is cut off from the other nodes, by what its replicas hear.
+/// Detects whether this node is partitioned from its peers, based on what its replicas receive.
 #[derive(Debug, Default)]
 pub struct PartitionDetector {
-    /// Consecutive checks that found silence.
+    /// Number of consecutive checks that detected silence.
     silent_checks: u32,
 }
 
 impl PartitionDetector {
-    /// Adds a check, and returns whether the node is cut off. `silences` has one item for each running replica: for how long it
-    /// has heard neither from a leader nor from a majority. `election_max` is the longest election time-out.
+    /// Runs a check and returns whether the node is partitioned. `silences` yields, for each
+    /// running replica, the time since its last contact with a leader or a majority. `election_max`
+    /// is the maximum election timeout.
     pub fn check(
         &mut self,
         silences: impl IntoIterator<Item = Duration>,
@@ -103,7 +112,8 @@ impl PartitionDetector {
         let mut silent = silences
             .into_iter()
             .map(|silence| silence > PARTITION_ELECTION_TIMEOUTS * election_max);
-        // One replica that hears another node is enough. A node without replicas cannot tell, and does not count as cut off.
+        // One replica in contact with a peer rules out a partition. A node without replicas has no
+        // evidence, and does not count as partitioned.
         self.silent_checks = if silent.next() == Some(true) && silent.all(|is_silent| is_silent) {
             self.silent_checks.saturating_add(1)
         } else {
@@ -113,17 +123,17 @@ impl PartitionDetector {
     }
 }
 
-/// The last answer of a shard to this node's requests.
+/// Tracks a shard's most recent response to this node's requests.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseTracker {
-    /// Time of the last answer, or of the first request if there was no answer.
+    /// Time of the last response, or of the first request if there has been none.
     last_response: Instant,
-    /// The node that gave the last answer.
+    /// The node that sent the last response.
     responder: Option<NodeId>,
 }
 
 impl ResponseTracker {
-    /// There was no answer yet. The first request is sent `now`.
+    /// Creates a tracker for a shard whose first request is sent at `now`.
     #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {
@@ -132,7 +142,7 @@ impl ResponseTracker {
         }
     }
 
-    /// A node has answered for the shard.
+    /// Records a response from `node` for the shard.
     pub fn record(&mut self, node: NodeId, now: Instant) {
         *self = Self {
             last_response: now,
@@ -140,14 +150,15 @@ impl ResponseTracker {
         };
     }
 
-    /// Whether the shard does not answer.
+    /// Whether the shard has stopped responding.
     #[must_use]
     pub fn is_silent(&self, now: Instant) -> bool {
         now.duration_since(self.last_response) >= SHARD_SILENCE_MAX
     }
 
-    /// When `node`, which was asked at `asked`, is silent if it answers nothing more. A node that answers other requests for the
-    /// shard is only busy.
+    /// Returns the time at which `node` counts as silent if it sends no further response to a
+    /// request made at `sent_at`. A node that responds to other requests for the shard is merely
+    /// busy.
     #[must_use]
     pub fn silent_at(&self, node: NodeId, sent_at: Instant) -> Instant {
         let silent_since = if self.responder == Some(node) {
@@ -159,12 +170,13 @@ impl ResponseTracker {
     }
 }
 
-/// Since when each node has been fit to lead. A node without an entry is not fit.
+/// Tracks since when each node has been healthy enough to lead. Nodes without an entry are
+/// unhealthy.
 #[derive(Debug, Default)]
 pub struct HealthTracker(BTreeMap<NodeId, Instant>);
 
 impl HealthTracker {
-    /// Notes whether a node is fit to lead now.
+    /// Records whether a node is currently healthy enough to lead.
     pub fn record(&mut self, node: NodeId, is_healthy: bool, now: Instant) {
         if is_healthy {
             self.0.entry(node).or_insert(now);
@@ -173,7 +185,7 @@ impl HealthTracker {
         }
     }
 
-    /// Whether a node has been fit for long enough to get leaderships back.
+    /// Whether a node has been healthy for long enough to regain leadership.
     #[must_use]
     pub fn has_recovered(&self, node: NodeId, now: Instant) -> bool {
         let since = self.0.get(&node);
@@ -191,7 +203,7 @@ mod tests {
         NodeId::from_bytes([number; 16])
     }
 
-    /// Returns the time that lies this many milliseconds after a common start.
+    /// Returns a function that maps milliseconds to instants relative to a common start.
     fn clock() -> impl Fn(u64) -> Instant {
         let start = Instant::now();
         move |ms| start + Duration::from_millis(ms)
@@ -269,7 +281,7 @@ mod tests {
         let mut tracker = HealthTracker::default();
         assert!(
             !tracker.has_recovered(node(1), at(9_000)),
-            "nothing is known"
+            "no observations yet"
         );
         for now_ms in [0, 1_000, 4_000] {
             tracker.record(node(1), true, at(now_ms));

@@ -1,5 +1,5 @@
-//! The foundation of the server: identifiers, settings, metrics, logging, authentication and rate
-//! limits. It depends on no other server crate.
+//! Base crate of the server: identifiers, settings, metrics, logging, authentication and rate
+//! limits. Depends on no other server crate.
 
 pub mod admission;
 pub mod app_ids;

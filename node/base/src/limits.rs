@@ -13,30 +13,32 @@ use roost_proto::peer::{Charge, ChargeResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
-/// A bound that several holders share, and how much of it is taken. Each has at most as much as is still free, so there is always
-/// room for the next.
+/// A limit shared by several holders, and its current usage. No holder may use more than remains
+/// free, so there is always capacity for another.
 #[derive(Clone, Copy, Debug)]
 pub struct FairShare {
-    /// The most that all holders may have together.
+    /// Maximum total usage of all holders.
     pub max: u64,
-    /// What all holders have together.
+    /// Current total usage of all holders.
     pub used: u64,
 }
 
 impl FairShare {
-    /// Whether `more` still fits.
+    /// Whether `amount` fits within the limit.
     #[must_use]
     pub fn has_capacity(self, amount: u64) -> bool {
         self.used.saturating_add(amount) <= self.max
     }
 
-    /// Whether at most an eighth is taken with `more`. Until then no share needs to be counted.
+    /// Whether usage stays within one eighth of the limit after adding `amount`. Below that, shares
+    /// do not need to be tracked.
     #[must_use]
     pub fn is_uncontended(self, amount: u64) -> bool {
         self.used.saturating_add(amount) <= self.max / 8
     }
 
-    /// Whether a holder of `held` may take `more`. A holder of nothing only needs room.
+    /// Whether a holder that already uses `held` may add `amount`. Always true if `held` is 0, so a
+    /// new holder only needs free capacity.
     #[must_use]
     pub fn allows(self, held: u64, amount: u64) -> bool {
         let free = self.max.saturating_sub(self.used).saturating_sub(amount);
@@ -44,8 +46,8 @@ impl FairShare {
     }
 }
 
-/// A rate and a burst size. Costs are expressed as the time that they take to refill, so that
-/// messages, bytes and calls can share a limiter.
+/// A rate and a burst size. Costs are expressed as refill time, so that messages, bytes and calls
+/// can share a limiter.
 #[derive(Clone, Copy, Debug)]
 pub struct Quota {
     /// Cost of one unit.
@@ -55,13 +57,13 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Allows `units` per hour, and `burst` units at once.
+    /// Allows `units` per hour, with bursts of up to `burst` units.
     #[must_use]
     pub const fn per_hour(units: u64, burst: u32) -> Self {
         Self::with_period(Duration::from_micros(3_600_000_000 / units), burst)
     }
 
-    /// Allows one unit per `each`, and `burst` units at once.
+    /// Allows one unit per `unit_cost`, with bursts of up to `burst` units.
     #[must_use]
     pub const fn with_period(unit_cost: Duration, burst: u32) -> Self {
         Self {
@@ -77,10 +79,10 @@ impl Quota {
     }
 }
 
-/// The generic cell rate algorithm (ITU-T I.371), on which every rate limit is built. Its state is
-/// the time at which the budget is full again.
+/// The generic cell rate algorithm (ITU-T I.371), the basis of all rate limits. Its state is the
+/// time at which the budget is fully refilled.
 ///
-/// `T` is an [`Instant`], or in the state machine a [`Duration`] since the Unix epoch.
+/// `T` is an [`Instant`] or, in the state machine, a [`Duration`] since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct Gcra<T = Instant>(pub T);
 
@@ -88,13 +90,14 @@ impl<T> Gcra<T>
 where
     T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>,
 {
-    /// Returns the cost that has not refilled yet.
+    /// Returns the cost that has not been refilled yet.
     #[must_use]
     pub fn outstanding(self, now: T) -> Duration {
         self.0.max(now) - now
     }
 
-    /// Returns the time until `cost` fits into `burst`. A cost above `burst` needs a full budget.
+    /// Returns the time until `cost` fits within `burst`. A cost above `burst` requires a full
+    /// budget.
     #[must_use]
     pub fn wait(self, now: T, cost: Duration, burst: Duration) -> Duration {
         (self.outstanding(now) + cost.min(burst)).saturating_sub(burst)
@@ -105,10 +108,10 @@ where
         self.0 = self.0.max(now) + cost;
     }
 
-    /// Charges `cost` if it fits into `burst`.
+    /// Charges `cost` if it fits within `burst`.
     ///
     /// # Errors
-    /// The time until it fits. Nothing is charged.
+    /// If it does not fit, charges nothing and returns the time until it does.
     pub fn try_charge(&mut self, now: T, cost: Duration, burst: Duration) -> Result<(), Duration> {
         match self.wait(now, cost, burst) {
             Duration::ZERO => {
@@ -119,7 +122,7 @@ where
         }
     }
 
-    /// Returns `cost` to the budget, which never becomes more than full.
+    /// Refunds `cost`, up to a full budget.
     pub fn refund(&mut self, now: T, cost: Duration) {
         self.0 = now + self.outstanding(now).saturating_sub(cost);
     }
@@ -130,8 +133,8 @@ where
     }
 }
 
-/// Removes the values that are no longer needed if the map is about to grow. Leaves room for as many
-/// again as remain, so a call before each insertion takes amortized constant time.
+/// Removes unneeded values if the map is about to grow. Reserves space for twice the remaining
+/// entries, so calling it before each insertion takes amortized constant time.
 pub fn prune<K: Eq + Hash, V>(map: &mut HashMap<K, V>, is_needed: impl Fn(&V) -> bool) {
     if map.len() == map.capacity() {
         map.retain(|_, value| is_needed(value));
@@ -150,7 +153,7 @@ impl<K> Default for KeyedRateLimiter<K> {
 }
 
 impl<K: Eq + Hash> KeyedRateLimiter<K> {
-    /// Calls `work` with the state of `key` and the current time.
+    /// Calls `f` with the state of `key` and the current time.
     pub fn with<T>(&self, key: K, f: impl FnOnce(&mut Gcra, Instant) -> T) -> T {
         let (mut entries, now) = (self.0.lock(), Instant::now());
         prune(&mut entries, |gcra| !gcra.outstanding(now).is_zero());
@@ -159,7 +162,7 @@ impl<K: Eq + Hash> KeyedRateLimiter<K> {
 }
 
 impl KeyedRateLimiter<(u64, u32)> {
-    /// Applies a request to the budget that it names.
+    /// Applies a charge request to the budget that it specifies.
     pub fn handle_charge(&self, request: &Charge) -> ChargeResponse {
         let [cost, burst] = [request.cost_us, request.burst_us].map(Duration::from_micros);
         let wait = self.with((request.payer, request.budget), |gcra, now| {
@@ -181,12 +184,12 @@ impl KeyedRateLimiter<(u64, u32)> {
     }
 }
 
-/// One semaphore with `PERMITS` permits per key. It exists only while it is in use.
+/// One semaphore with `PERMITS` permits per key. Each exists only while it is in use.
 #[derive(Debug, Default)]
 pub struct KeyedSemaphore<const PERMITS: usize>(Mutex<HashMap<u64, Weak<Semaphore>>>);
 
 impl<const PERMITS: usize> KeyedSemaphore<PERMITS> {
-    /// Waits for a permit, in the order of the calls.
+    /// Waits for a permit. Callers are served in FIFO order.
     pub async fn acquire(&self, key: u64) -> OwnedSemaphorePermit {
         let permit = self.semaphore(key).acquire_owned().await;
         permit.expect("the semaphore is never closed")
@@ -204,16 +207,16 @@ impl<const PERMITS: usize> KeyedSemaphore<PERMITS> {
     }
 }
 
-/// A rate of bytes for work that can wait, such as uploads.
+/// Limits the byte rate of work that can wait, such as uploads.
 #[derive(Debug)]
 pub struct ByteThrottle {
     bytes_per_second: AtomicU64,
-    /// The lock queues the callers. There is no burst, so unused time gives no credit.
+    /// The lock queues the callers. There is no burst, so idle time earns no credit.
     gcra: tokio::sync::Mutex<Gcra>,
 }
 
 impl ByteThrottle {
-    /// Allows so much to all callers together.
+    /// Creates a throttle whose rate is shared by all callers.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
         Self {
@@ -232,19 +235,20 @@ impl ByteThrottle {
         self.bytes_per_second.load(Ordering::Relaxed)
     }
 
-    /// A separate rate for work that timed out `attempts` times. Each time-out doubles the rate.
+    /// Returns a separate throttle for work that has timed out `attempts` times. Each timeout
+    /// doubles the rate.
     #[must_use]
     pub fn for_retry(&self, attempts: u32) -> Self {
         let factor = 1_u64.checked_shl(attempts).unwrap_or(u64::MAX);
         Self::new(self.rate().saturating_mul(factor))
     }
 
-    /// Returns when `bytes` more may be sent, or taken.
+    /// Waits until another `bytes` bytes may be sent or received.
     pub async fn wait(&self, bytes: usize) {
         let cost = Duration::from_secs_f64(bytes as f64 / self.rate() as f64);
         let mut gcra = self.gcra.lock().await;
         let now = Instant::now();
-        // A caller that gives up here takes nothing from the others.
+        // A caller that is canceled here is not charged.
         sleep_until(now + gcra.outstanding(now)).await;
         gcra.charge(now, cost);
     }
@@ -254,7 +258,7 @@ impl ByteThrottle {
 mod tests {
     use super::*;
 
-    /// Takes one unit after the other until one is rejected. Returns their number.
+    /// Acquires one unit at a time until rejected, and returns the number acquired.
     fn fill(share: &mut FairShare) -> u64 {
         let mut held = 0;
         while share.has_capacity(1) && share.allows(held, 1) {
@@ -345,7 +349,7 @@ mod tests {
             }
         };
         tokio::join!(send(), send());
-        // The first of the hundred parts is sent at once.
+        // The first of the 100 chunks is sent immediately.
         let elapsed = start.elapsed();
         assert!(
             (Duration::from_millis(9_900)..Duration::from_secs(10)).contains(&elapsed),

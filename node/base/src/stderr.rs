@@ -1,8 +1,8 @@
 //! Non-blocking standard error for long-running commands.
 //!
 //! After [`start`], a dedicated thread writes the log, panic messages and the final error message.
-//! If the reader stalls, lines queue up to a limit; further ones are dropped and counted.
-//! Code that runs in a node must not use `eprintln!` or `println!`: they block on a full pipe.
+//! If the reader stalls, lines queue up to a limit; further ones are dropped and counted. Code that
+//! runs in a node must not use `eprintln!` or `println!`: they block on a full pipe.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
@@ -14,13 +14,13 @@ use std::time::{Duration, Instant};
 
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 
-/// Log lines that wait for the reader of standard error. Further lines are dropped and counted.
+/// Maximum number of log lines queued for standard error. Further lines are dropped and counted.
 const LINES_MAX: usize = 8192;
-/// Time limit for writing the remaining lines when the process exits.
+/// Timeout for writing the remaining lines when the process exits.
 const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit for writing a panic message. It is short because the process usually continues.
+/// Timeout for writing a panic message. It is short because the process usually continues.
 const PANIC_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
-/// Interval between checks whether a flush is complete.
+/// Interval for polling whether a flush is complete.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
@@ -30,8 +30,8 @@ pub struct Queue {
     sender: NonBlocking,
     submitted: AtomicU64,
     progress: Arc<Progress>,
-    /// Keeps the thread alive. Dropping it is no substitute for [`flush`]: that ends the log, and
-    /// on a full queue it prints to standard output, which may be stalled too.
+    /// Keeps the thread alive. Dropping it is no substitute for [`flush`]: it shuts down the log
+    /// and, if the queue is full, prints to standard output, which may also be stalled.
     _worker: WorkerGuard,
 }
 
@@ -60,7 +60,7 @@ pub fn write_line(line: &str) {
     }
 }
 
-/// Waits until the queued lines are written, for at most 2 s. Call it before the process exits.
+/// Waits up to 2 s for the queued lines to be written. Call it before the process exits.
 pub fn flush() {
     if let Some(queue) = queue() {
         queue.wait_until_written(EXIT_FLUSH_TIMEOUT);

@@ -1,10 +1,10 @@
-//! Log events of the node, as text or JSON lines on standard error. Logging never blocks: see
-//! [`stderr`].
+//! Logging to standard error, as text or JSON lines. Logging never blocks; see [`stderr`].
 //!
-//! Levels: error needs a human, warn is degraded, info is lifecycle, debug is traffic. No event, at any level, holds a
-//! message body, a key, a token or a phone number (so no user id, and no message id, which clients choose). Log the
-//! shard, node, replica, device number or link instead. Types that hold a secret have no `Display` and a redacted
-//! `Debug`.
+//! Levels: error requires operator action, warn means degraded, info covers lifecycle events, and
+//! debug covers traffic. No event at any level may contain a message body, key, token or phone
+//! number. That rules out user ids, and also message ids, which clients choose. Log the shard,
+//! node, replica, device number or link instead. Types that hold a secret have no `Display` and a
+//! redacted `Debug`.
 
 use std::time::Duration;
 
@@ -18,47 +18,51 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 use crate::config::{Log, LogFormat};
 use crate::stderr;
 
-/// Why the log cannot be set up.
+/// Error from configuring logging.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The filter is invalid.
-    #[error("config: log.filter is not a filter like \"info,roost_cluster::peer=debug\": {0}")]
+    #[error(
+        "config: log.filter is not a valid filter, such as \"info,roost_cluster::peer=debug\": {0}"
+    )]
     Filter(#[from] tracing_subscriber::filter::ParseError),
     /// Another subscriber is already installed.
-    #[error("the events of this process already go to another subscriber: {0}")]
+    #[error("another log subscriber is already installed: {0}")]
     AlreadyInitialized(#[from] TryInitError),
-    /// The subscriber is gone.
-    #[error("log.filter cannot be changed: {0}")]
+    /// The subscriber has been dropped.
+    #[error("failed to reload log.filter: {0}")]
     Reload(#[from] reload::Error),
 }
 
-/// Decides which events are logged.
+/// Handle for changing the log filter at runtime.
 pub struct Filter(reload::Handle<EnvFilter, Registry>);
 
 impl Filter {
-    /// Takes over `log.filter`.
+    /// Applies `log.filter`.
     ///
     /// # Errors
-    /// [`Error::Filter`] for a config error.
+    /// [`Error::Filter`] if the filter is invalid.
     pub fn set(&self, log: &Log) -> Result<(), Error> {
         Ok(self.0.reload(EnvFilter::try_new(&log.filter)?)?)
     }
 }
 
-/// Sends all events of this process to standard error from now on. Call it once, before anything else.
+/// Installs the global subscriber, which logs to standard error. Call it once, before anything
+/// else.
 ///
 /// # Errors
-/// [`Error::Filter`] for a config error, [`Error::Taken`] the second time.
+/// [`Error::Filter`] if the filter is invalid; [`Error::AlreadyInitialized`] if called twice.
 pub fn init(log: &Log) -> Result<Filter, Error> {
     let (subscriber, filter) = build_subscriber(log, stderr::start)?;
-    // Installs the panic hook now, also if the filter lets no event through.
+    // Install the panic hook now, even if the filter disables all events.
     stderr::start();
     subscriber.try_init()?;
     Ok(filter)
 }
 
-/// Limits log lines about events that a client can cause at any rate. The first event is logged at once. After it there
-/// is at most one line every [`Throttle::INTERVAL`], with the number of events since the last line.
+/// Rate-limits log lines for events that clients can trigger at will. The first event is logged
+/// immediately. After that, at most one line is logged per [`Throttle::INTERVAL`], with the number
+/// of events since the previous line.
 #[derive(Debug)]
 pub struct Throttle(Mutex<ThrottleState>);
 
@@ -69,10 +73,10 @@ struct ThrottleState {
 }
 
 impl Throttle {
-    /// Minimum time between two lines.
+    /// Minimum interval between log lines.
     pub const INTERVAL: Duration = Duration::from_secs(10);
 
-    /// A throttle without events.
+    /// Creates a throttle with no recorded events.
     #[must_use]
     pub const fn new() -> Self {
         Self(Mutex::new(ThrottleState {
@@ -81,13 +85,14 @@ impl Throttle {
         }))
     }
 
-    /// Counts an event. When a line is due, returns the number of events for it.
+    /// Records an event. If a log line is due, returns the number of events that it should report.
     pub fn record(&self) -> Option<u64> {
         self.0.lock().pending += 1;
         self.take_due()
     }
 
-    /// The same without a new event, so that the last events are logged too.
+    /// Like [`Self::record`], but without recording an event, so that trailing events are also
+    /// logged.
     pub fn take_due(&self) -> Option<u64> {
         let mut state = self.0.lock();
         let is_too_soon = state

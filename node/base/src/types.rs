@@ -1,78 +1,80 @@
-//! The identifiers that every layer uses.
+//! Identifiers shared by all layers.
 
 use std::fmt;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// An account: an E.164 phone number for people (`+` and 7 to 15 digits), `user.` and an id for the users of an app,
-/// a lower-case name for services.
+/// An account id: an E.164 phone number (`+` and 7 to 15 digits), `user.` plus an id for an app
+/// user, or a lowercase name for a service account.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UserId(String);
 
-/// The longest user id, in bytes.
+/// Maximum length of a user id in bytes.
 pub const USER_ID_BYTES_MAX: usize = 64;
 
-/// The longest message id, in bytes.
+/// Maximum length of a message id in bytes.
 pub const MESSAGE_ID_BYTES_MAX: usize = 64;
 
-/// The longest device name, in bytes.
+/// Maximum length of a device name in bytes.
 pub const DEVICE_NAME_BYTES_MAX: usize = 64;
 
-/// The names of the accounts that nodes send test messages with begin like this.
+/// Prefix of the accounts that nodes use to send canary messages.
 pub const CANARY_PREFIX: &str = "canary-";
 
-/// The addresses of groups begin like this. No account has such an id.
+/// Prefix of group addresses. No account id has this prefix.
 pub const GROUP_PREFIX: &str = "group.";
 
-/// The accounts of the app's own users begin like this ([`app_ids`](crate::app_ids)).
+/// Prefix of app user ids ([`app_ids`](crate::app_ids)).
 pub const APP_USER_PREFIX: &str = "user.";
 
-/// The addresses of the app's own groups begin like this. Only services make such groups.
+/// Prefix of app group addresses. Only service accounts can create such groups.
 pub const APP_GROUP_PREFIX: &str = "group.app.";
 
-/// What is wrong with an identifier from outside.
+/// Error from validating an untrusted identifier.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum InvalidId {
-    /// Neither a phone number nor a service name.
+    /// Neither a phone number nor a service account name.
     #[error(
-        "a user is a phone number like +4915112345678 or a name of a-z, 0-9, '.', '_', '-' (at most 64)"
+        "a user must be a phone number like +4915112345678, or a name of at most 64 characters from a-z, 0-9, '.', '_', '-'"
     )]
     User,
-    /// Empty, too long, or with a NUL byte.
-    #[error("a message id is 1 to 64 bytes of text without NUL")]
+    /// Empty, too long, or contains a NUL byte.
+    #[error("a message id must be 1 to 64 bytes of text without NUL")]
     MessageId,
-    /// Not usable as a file name everywhere.
-    #[error("a device name is 1 to 64 of A-Z, a-z, 0-9, '.', '_', '-', and begins with no dot")]
+    /// Not a portable file name.
+    #[error(
+        "a device name must be 1 to 64 characters from A-Z, a-z, 0-9, '.', '_', '-' and must not start with a dot"
+    )]
     DeviceName,
     /// Not a UUID.
-    #[error("a node id is a UUID")]
+    #[error("a node id must be a UUID")]
     Node,
 }
 
 impl UserId {
-    /// Checks text from outside.
+    /// Parses an untrusted string.
     ///
     /// # Errors
-    /// [`Invalid::User`] if it is neither a phone number nor a service name.
+    /// [`InvalidId::User`] if it is neither a phone number nor a service account name.
     pub fn parse(text: &str) -> Result<Self, InvalidId> {
         let valid = Self::is_valid(text);
         valid.then(|| Self(text.to_owned())).ok_or(InvalidId::User)
     }
 
-    /// Whether this is the address of a group.
+    /// Whether `text` is a group address.
     #[must_use]
     pub fn is_group(text: &str) -> bool {
         text.starts_with(GROUP_PREFIX)
     }
 
-    /// Whether this is the name of a service: neither a person nor a group.
+    /// Whether `text` is the name of a service account, rather than a human user or a group.
     #[must_use]
     pub fn is_service(text: &str) -> bool {
         let prefixes = ["+", APP_USER_PREFIX, GROUP_PREFIX];
         Self::is_valid(text) && !prefixes.iter().any(|prefix| text.starts_with(prefix))
     }
 
-    /// Whether [`UserId::parse`] accepts it.
+    /// Whether [`UserId::parse`] accepts `text`.
     #[must_use]
     pub fn is_valid(text: &str) -> bool {
         match text.strip_prefix('+') {
@@ -91,7 +93,7 @@ impl UserId {
         }
     }
 
-    /// The id as text.
+    /// Returns the id as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -104,20 +106,21 @@ impl fmt::Display for UserId {
     }
 }
 
-/// Checks a message id from outside.
+/// Validates an untrusted message id.
 ///
 /// # Errors
-/// [`Invalid::MessageId`] if it is empty, over [`MESSAGE_ID_BYTES_MAX`] or holds a NUL byte.
+/// [`InvalidId::MessageId`] if it is empty, exceeds [`MESSAGE_ID_BYTES_MAX`], or contains a NUL
+/// byte.
 pub fn validate_message_id(id: &str) -> Result<(), InvalidId> {
     let valid = (1..=MESSAGE_ID_BYTES_MAX).contains(&id.len()) && !id.contains('\0');
     valid.then_some(()).ok_or(InvalidId::MessageId)
 }
 
-/// Checks the name of a device.
+/// Validates a device name.
 ///
 /// # Errors
-/// [`Invalid::DeviceName`] if it is empty, over [`DEVICE_NAME_BYTES_MAX`], begins with a dot or holds anything but ASCII
-/// letters and digits, `.`, `_` and `-`.
+/// [`InvalidId::DeviceName`] if it is empty, exceeds [`DEVICE_NAME_BYTES_MAX`], starts with a dot,
+/// or contains anything other than ASCII letters, digits, `.`, `_` and `-`.
 pub fn validate_device_name(name: &str) -> Result<(), InvalidId> {
     let valid = (1..=DEVICE_NAME_BYTES_MAX).contains(&name.len())
         && name
@@ -127,35 +130,37 @@ pub fn validate_device_name(name: &str) -> Result<(), InvalidId> {
     valid.then_some(()).ok_or(InvalidId::DeviceName)
 }
 
-/// One client installation of a user; numbered from 1 within the account and never reused.
+/// Identifies one client installation of a user. Numbered from 1 within the account and never
+/// reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeviceId(pub u32);
 
-/// A fixed slice of the key space: one Raft group.
+/// Identifies a shard: a fixed slice of the key space, replicated by one Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u32);
 
 impl ShardId {
-    /// The meta shard: cluster id, nodes, replica ids, placement.
+    /// The meta shard, which stores the cluster id, nodes, replica ids and placement.
     pub const META: Self = Self(u32::MAX);
 
-    /// Set in the name of an outbox for copies. No user shard has such a high number.
+    /// Bit that marks the id of a copy outbox. No user shard has such a high number.
     const COPY_OUTBOX_BIT: u32 = 1 << 31;
 
-    /// The name of the outbox that holds copies of messages for this shard, or from it. The shard's own id names the outbox that
-    /// holds receipts. The two are numbered, sent and bounded separately, so copies that wait never delay receipts.
+    /// Returns the id of the outbox that holds message copies to or from this shard. The shard's
+    /// own id identifies the receipt outbox. The two are numbered, sent and limited separately, so
+    /// pending copies never delay receipts.
     #[must_use]
     pub fn copy_outbox(self) -> Self {
         Self(self.0 | Self::COPY_OUTBOX_BIT)
     }
 
-    /// Whether this names an outbox for copies.
+    /// Whether this id identifies a copy outbox.
     #[must_use]
     pub fn is_copy_outbox(self) -> bool {
         self.0 & Self::COPY_OUTBOX_BIT != 0 && self != Self::META
     }
 
-    /// The shard of an outbox.
+    /// Returns the shard that an outbox id refers to.
     #[must_use]
     pub fn of_outbox(outbox: Self) -> Self {
         if outbox.is_copy_outbox() {
@@ -165,21 +170,22 @@ impl ShardId {
         }
     }
 
-    /// The shard of a user: the top bits of XXH3-64 (seed 0) over the id's UTF-8 bytes. `shards` is a power of two.
+    /// Returns a user's shard: the top bits of the XXH3-64 hash (seed 0) of the id's UTF-8 bytes.
+    /// `shards` must be a power of two.
     #[must_use]
     pub fn of(user: &UserId, shards: u32) -> Self {
         Self::of_str(user.as_str(), shards)
     }
 
-    /// As [`ShardId::of`], for an id that was checked before it was stored.
+    /// Like [`ShardId::of`], for a stored id that has already been validated.
     #[must_use]
     pub fn of_str(user: &str, shards: u32) -> Self {
         assert!(
             shards.is_power_of_two(),
-            "the shard count is checked when the cluster is created"
+            "the shard count is validated at bootstrap"
         );
         let hash = xxh3_64(user.as_bytes());
-        // One shard has no bits to look at, and a shift by 64 would overflow.
+        // A single shard needs no bits, and shifting by 64 would overflow.
         match shards.trailing_zeros() {
             0 => Self(0),
             bits => Self((hash >> (64 - bits)) as u32),
@@ -187,12 +193,12 @@ impl ShardId {
     }
 }
 
-/// A keyed hash of a user id (`auth::ClusterSecret::user_hash`). It stands for the user in rows that must not show the id,
-/// above all in rows that outlive the account.
+/// A keyed hash of a user id (`auth::ClusterSecret::user_hash`). Replaces the id in rows that must
+/// not reveal it, especially rows that outlive the account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UserHash(pub [u8; 16]);
 
-/// A number for a user, the same on every node. Two users may have the same number.
+/// Returns an unkeyed hash of a user id that is the same on every node. Collisions are possible.
 #[must_use]
 pub fn user_hash(user: &str) -> u64 {
     xxh3_64(user.as_bytes())
@@ -207,22 +213,23 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// A shard's copy on a node, and its Raft node id. The meta shard assigns the ids and never reuses one.
+/// Identifies a replica of a shard, and serves as its Raft node id. The meta shard assigns these
+/// ids and never reuses them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(pub u64);
 
 impl ReplicaId {
-    /// The distance from a replica's id to that of its successor. The meta shard assigns lower ids.
+    /// Offset from a replica's id to its successor's. The meta shard assigns only ids below it.
     const SUCCESSOR_OFFSET: u64 = 1 << 48;
 
-    /// The replica that continues with the data of this one after a recovery. The meta shard cannot assign its id, because it may be
-    /// the shard that is recovered.
+    /// Returns the id of the replica that inherits this one's data after a recovery. The meta shard
+    /// cannot assign it, because it may be the shard being recovered.
     #[must_use]
     pub fn successor(self) -> Self {
         Self(self.0 + Self::SUCCESSOR_OFFSET)
     }
 
-    /// Whether this replica is a later successor of the other one.
+    /// Whether this replica is a direct or indirect successor of `other`.
     #[must_use]
     pub fn is_successor_of(self, other: Self) -> bool {
         self > other && (self.0 - other.0).is_multiple_of(Self::SUCCESSOR_OFFSET)
@@ -235,34 +242,35 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// A node's identity, drawn at random with its data directory. Name and address are attributes that may change.
+/// A node's identity, randomly generated when its data directory is created. Its name and address
+/// may change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(uuid::Uuid);
 
 impl NodeId {
-    /// From 16 random bytes.
+    /// Creates an id from 16 random bytes.
     #[must_use]
     pub fn from_random(bytes: [u8; 16]) -> Self {
         Self(uuid::Builder::from_random_bytes(bytes).into_uuid())
     }
 
-    /// From the bytes that [`NodeId::as_bytes`] returns.
+    /// Creates an id from the bytes returned by [`NodeId::as_bytes`].
     #[must_use]
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(uuid::Uuid::from_bytes(bytes))
     }
 
-    /// Checks text from outside.
+    /// Parses an untrusted string.
     ///
     /// # Errors
-    /// [`Invalid::Node`] if it is not a UUID.
+    /// [`InvalidId::Node`] if it is not a UUID.
     pub fn parse(text: &str) -> Result<Self, InvalidId> {
         uuid::Uuid::parse_str(text)
             .map(Self)
             .map_err(|_| InvalidId::Node)
     }
 
-    /// The 16 bytes of the id.
+    /// Returns the 16 bytes of the id.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 16] {
         self.0.as_bytes()

@@ -1,77 +1,82 @@
-//! The versions that this build speaks and understands. `roost --version`, links between nodes, proposers and apply all
-//! use these.
+//! The versions that this build supports. Used by `roost --version`, peer links, proposers and
+//! apply.
 //!
-//! The **feature level** is the version of the commands and rows of shards. A build understands a range of levels, which its node's
-//! record announces. The cluster uses the formats of its **active level**, which rises only after all nodes understand a higher one
-//! (`meta/feature_levels.rs`). Until then every node can go back to its former program. Nodes without a common level open no link
-//! ([`check_levels`]). A replica that finds an unknown level in its log or state stops ([`understands`]), because it would diverge.
-//! `CONTRIBUTING.md` shows how a format is changed.
+//! The **feature level** versions the commands and rows of shards. A build supports a range of
+//! levels, which it announces in its node record. The cluster uses the formats of its **active
+//! level**, which rises only after all nodes support a higher one (`meta/feature_levels.rs`). Until
+//! then, any node can be rolled back to its previous binary. Nodes without a common level do not
+//! open a link ([`check_levels`]). A replica that finds an unsupported level in its log or state
+//! stops ([`supports_level`]), because it would otherwise diverge. `CONTRIBUTING.md` explains how
+//! to change a format.
 
 use roost_proto::storage::NodeRecord;
 
 use crate::failpoints;
 
-/// The newest feature level. It rises with each new command, and with each new field of a command or a row.
+/// Newest feature level. Incremented for each new command, and for each new field in a command or
+/// row.
 pub const FEATURE_LEVEL: u32 = 1;
 
-/// The oldest feature level that this build understands. Nodes of two consecutive versions always work in one cluster.
+/// Oldest feature level that this build supports. Nodes of two consecutive versions can always run
+/// in the same cluster.
 pub const FEATURE_LEVEL_MIN: u32 = 1;
 
-/// The protocol version between nodes, sent when a link is opened.
+/// Peer protocol version, sent when a link is opened.
 pub const PEER_WIRE_VERSION: u32 = 1;
 
-/// The oldest protocol version between nodes that this build understands.
+/// Oldest peer protocol version that this build supports.
 pub const PEER_WIRE_VERSION_MIN: u32 = 1;
 
-/// The client API: the number in the package name `roost.v1`.
+/// Client API version: the number in the package name `roost.v1`.
 pub const CLIENT_WIRE_VERSION: u32 = 1;
 
-/// The newest feature level of this process: [`FEATURE_LEVEL`], unless a test lets it pretend to be a later program.
+/// Returns the newest feature level of this process: [`FEATURE_LEVEL`], unless a test simulates a
+/// newer version.
 #[must_use]
 pub fn feature_level() -> u32 {
     FEATURE_LEVEL + failpoints::levels_ahead()
 }
 
-/// Whether this build applies commands of a level.
+/// Whether this build can apply commands of the given level.
 #[must_use]
 pub fn supports_level(level: u32) -> bool {
     (FEATURE_LEVEL_MIN..=feature_level()).contains(&level)
 }
 
-/// Checks that a program with the feature levels from `min` to `max` can run in a cluster with this active level.
+/// Checks that a binary that supports feature levels `min` to `max` can run in a cluster with the
+/// given active level.
 ///
 /// # Errors
-/// The reason, for the operator.
+/// Returns a message for the operator if the active level is outside that range.
 pub fn check_active_level(active: u32, min: u32, max: u32) -> Result<(), String> {
     let advice = match active {
         0 if min > 0 => {
-            "its data is from before the first release, so begin with an empty data directory"
+            "its data predates the first release, so start with an empty data directory"
         }
-        _ if active > max => "an upgrade was finished, so run the newer program",
+        _ if active > max => "an upgrade has been finished, so run the newer version",
         _ if active < min => "upgrade one version at a time, and finish each upgrade",
         _ => return Ok(()),
     };
     Err(format!(
-        "the cluster's active feature level is {active}, and this program understands {min} to {max}: {advice}"
+        "the cluster's active feature level is {active}, but this binary supports {min} to {max}: {advice}"
     ))
 }
 
-/// Checks that another node's range of feature levels, from `min` to `max`, and this build's have a level in common.
+/// Checks that another node's feature levels, `min` to `max`, overlap with this build's.
 ///
 /// # Errors
-/// The reason, for the operator.
+/// Returns a message for the operator if the ranges are disjoint.
 pub fn check_levels(min: u32, max: u32) -> Result<(), String> {
     let newest = feature_level();
     if min <= newest && FEATURE_LEVEL_MIN <= max {
         return Ok(());
     }
     Err(format!(
-        "the other node understands feature levels {min} to {max}, and this node {FEATURE_LEVEL_MIN} to \
-         {newest}: upgrade one version at a time"
+        "the other node supports feature levels {min} to {max}, but this node supports {FEATURE_LEVEL_MIN} to {newest}: upgrade one version at a time"
     ))
 }
 
-/// Adds the feature levels of this build to a node's record.
+/// Returns the node record with this build's feature levels filled in.
 #[must_use]
 pub fn with_feature_levels(record: NodeRecord) -> NodeRecord {
     NodeRecord {
@@ -90,7 +95,7 @@ mod tests {
         assert_eq!(check_levels(FEATURE_LEVEL, FEATURE_LEVEL + 1), Ok(()));
         assert_eq!(check_levels(0, FEATURE_LEVEL_MIN), Ok(()));
         for (min, max) in [(FEATURE_LEVEL + 1, FEATURE_LEVEL + 2), (0, 0)] {
-            let error = check_levels(min, max).expect_err("nothing in common");
+            let error = check_levels(min, max).expect_err("the ranges are disjoint");
             assert!(error.contains(&format!("{min} to {max}")), "{error}");
         }
     }

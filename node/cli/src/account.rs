@@ -1,4 +1,4 @@
-//! `roost account`: the administrator's commands for accounts and devices.
+//! `roost account`: admin commands for accounts and devices.
 
 use std::io::Write as _;
 
@@ -21,47 +21,50 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Create an account with its first device, or add a device to an account, and write the device's credentials. If the command
-    /// is interrupted, run it again to finish it.
+    /// Create an account with its first device, or add a device to an existing account, and save
+    /// the device's credentials. If interrupted, rerun the command to complete it.
     Add {
-        /// The account: a phone number like +4915112345678, or a service's name.
+        /// The account: a phone number such as +4915112345678, or a service account name.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         user: UserId,
-        /// The name of the device.
+        /// The device name.
         #[arg(long, value_name = "NAME", value_parser = parse_device)]
         device: String,
-        /// Print the device's credentials instead of storing them here. They are a secret: copy them to the device safely.
+        /// Print the device's credentials instead of storing them on this host. They are secret, so
+        /// transfer them to the device securely.
         #[arg(long)]
         print: bool,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Show all accounts, their devices and the size of their queues.
+    /// List all accounts with their devices and queue sizes.
     List {
-        /// Also show what stands for each account in admin.log.
+        /// Also show each account's identifier in admin.log.
         #[arg(long)]
         log_names: bool,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Remove an account with its queue, or one device. Its credentials on this host are removed, too.
+    /// Remove an account and its queue, or a single device. Also deletes the corresponding
+    /// credentials on this host.
     Remove {
         /// The account.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         user: UserId,
-        /// Remove only this device. The queue then no longer keeps messages for it.
+        /// Remove only this device. The queue stops retaining messages for it.
         #[arg(long, value_name = "NAME", value_parser = parse_device)]
         device: Option<String>,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// End an account's sessions and reject new ones. Its messages are kept.
+    /// Close an account's sessions and reject new ones. Its messages are kept.
     Suspend(AccountArgs),
     /// Allow a suspended account to log in again.
     Resume(AccountArgs),
-    /// Remove an account's registration lock, for an owner who has forgotten its code.
+    /// Remove an account's registration lock, for an owner who has forgotten the code.
     Unlock(AccountArgs),
-    /// Print everything that the cluster stores about an account, one JSON object per line: kind, row. Secrets are left out.
+    /// Print all data stored about an account, one JSON object per line with the fields kind and
+    /// row. Secrets are omitted.
     Export(AccountArgs),
     #[command(flatten)]
     Service(service_account::Action),
@@ -107,7 +110,8 @@ async fn add(
 ) -> Result<Exit, Failure> {
     let dir = server.credentials_dir()?;
     let admin = admin.admin(server)?;
-    // The key is on disk before the server knows of it. If anything fails from here on, the same command adds the same device.
+    // Persist the key before sending it to the server. If a later step fails, rerunning the command
+    // adds the same device.
     let new_device = NewDevice::begin(&dir, user, device_name)?;
     let added = admin
         .add_device(user, device_name, new_device.key())
@@ -150,7 +154,7 @@ async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result
             };
             written = writeln!(
                 out,
-                "{}{log_name}  devices: {}  waiting: {} messages, {} bytes",
+                "{}{log_name}  devices: {}  queued: {} messages, {} bytes",
                 sanitize(&account.user),
                 if devices.is_empty() {
                     "none".to_owned()
@@ -175,12 +179,13 @@ async fn remove(
 ) -> Result<Exit, Failure> {
     let dir = server.credentials_dir()?;
     let admin = admin.admin(server)?;
-    // The server comes first: if the command is interrupted here, running it again removes the credentials.
+    // Update the server first: if the command is interrupted here, rerunning it removes the
+    // credentials.
     let removed = match device {
         Some(device) => admin.remove_device(user, device).await,
         None => admin.remove_account(user).await,
     };
-    // The credentials may belong to another cluster and be the only key to a device there.
+    // The credentials may belong to another cluster and hold the only key to a device there.
     if let Err(AdminError::Rejected(rejection)) = &removed
         && rejection.code == Code::NotFound
         && !Credentials::list_devices(&dir, user)?.is_empty()

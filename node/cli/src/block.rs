@@ -1,4 +1,4 @@
-//! `roost block` and `roost unblock`: the users whose messages an account does not want.
+//! `roost block` and `roost unblock`: manage an account's block list.
 
 use std::io::Write as _;
 
@@ -12,7 +12,7 @@ use crate::exit_code::{Exit, Failure};
 Messages of a blocked user are dropped. That user is not told: such messages keep one tick. Without USER, the command
 prints the blocked users, one per line.")]
 pub(crate) struct Args {
-    /// Your account. DEVICE may be left out if the account has only one device here.
+    /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
     by: Identity,
     /// The user to block.
@@ -22,10 +22,10 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct UnblockArgs {
-    /// Your account. DEVICE may be left out if the account has only one device here.
+    /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
     by: Identity,
-    /// The blocked user. Messages that were dropped do not come back.
+    /// The user to unblock. Messages dropped while they were blocked are not recovered.
     #[arg(value_name = "USER", value_parser = parse_user)]
     user: UserId,
 }

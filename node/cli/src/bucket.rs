@@ -1,7 +1,7 @@
-//! `roost bucket`: the files that other clusters have left in the bucket of `media.bucket`.
+//! `roost bucket`: manages files that other clusters left in the `media.bucket` bucket.
 //!
-//! A restored cluster has its own copy of each file. It never deletes those of the old cluster by
-//! itself, because it may be a rehearsal while the old cluster still serves users.
+//! A restored cluster has its own copy of each file. It never deletes the old cluster's files
+//! automatically, because the restore may be a drill while the old cluster is still serving users.
 
 use std::io::{Write as _, stdout};
 
@@ -28,10 +28,10 @@ enum Action {
     Delete {
         #[command(flatten)]
         target: Target,
-        /// The full id of the stopped cluster, as `roost bucket list` prints it.
+        /// Full id of the stopped cluster, as shown by `roost bucket list`.
         #[arg(long, value_name = "ID")]
         cluster: String,
-        /// Print what would be deleted, and delete nothing.
+        /// Show what would be deleted without deleting anything.
         #[arg(long)]
         dry_run: bool,
     },
@@ -40,7 +40,7 @@ enum Action {
 #[derive(Debug, clap::Args)]
 struct Target {
     /// The value of media.bucket, such as s3://bucket/files. S3 credentials are read from
-    /// AWS_ACCESS_KEY_ID and the other AWS variables.
+    /// AWS_ACCESS_KEY_ID and the other AWS environment variables.
     #[arg(value_name = "URL")]
     url: String,
     #[command(flatten)]
@@ -57,7 +57,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let bucket = Bucket::open(&settings).ok().flatten();
     let bucket = bucket.ok_or_else(|| Failure::usage("expected a URL like s3://bucket/files"))?;
     let to_failure =
-        |error| Failure::new(Exit::Unavailable, format!("the bucket has failed: {error}"));
+        |error| Failure::new(Exit::Unavailable, format!("bucket request failed: {error}"));
     let clusters = bucket.usage().await.map_err(to_failure)?;
     let Action::Delete {
         cluster, dry_run, ..
@@ -77,15 +77,15 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         return Ok(Exit::Done);
     };
     let reject =
-        |reason: &str| Failure::new(Exit::Rejected, format!("nothing is deleted: {reason}"));
+        |reason: &str| Failure::new(Exit::Rejected, format!("nothing was deleted: {reason}"));
     let usage = clusters.get(cluster);
-    let usage = usage.ok_or_else(|| reject("no cluster of this id has files there"))?;
+    let usage = usage.ok_or_else(|| reject("the bucket has no files for that cluster id"))?;
     if *cluster == own_cluster_id {
-        return Err(reject("that is this cluster"));
+        return Err(reject("that id belongs to the current cluster"));
     }
     if usage.may_be_running(system_wall_clock()()) {
         let reason = format!(
-            "that cluster was running at {}. Stop it for good, and try again in three hours",
+            "that cluster was still running at {}. Stop it permanently and try again in three hours",
             format_time(usage.heartbeat_ms)
         );
         return Err(reject(&reason));
@@ -107,11 +107,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 }
 
 fn format_usage(usage: &Usage) -> String {
-    let text = format!(
-        "{} files with {:.1} MB",
-        usage.files,
-        usage.bytes as f64 / 1e6
-    );
+    let text = format!("{} files ({:.1} MB)", usage.files, usage.bytes as f64 / 1e6);
     match usage.heartbeat_ms {
         0 => text,
         seen_ms => format!("{text}, last seen running at {}", format_time(seen_ms)),

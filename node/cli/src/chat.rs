@@ -1,4 +1,5 @@
-//! `roost chat`: sends lines to one person and shows everything that arrives. Ticks show the status of the user's own lines.
+//! `roost chat`: sends input lines to one user and prints everything that arrives. Ticks show the
+//! delivery status of sent lines.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
@@ -19,9 +20,10 @@ use crate::signals::ShutdownSignal;
 use crate::stdin::Line;
 use crate::{output, stdin};
 
-/// Maximum number of own lines whose later ticks are shown. Of further lines only the first tick is shown.
+/// Maximum number of sent lines whose delivery status is tracked. Further lines show only their
+/// first tick.
 const TRACKED_MESSAGES_MAX: usize = 256;
-/// How long to wait for the last answers and read marks before leaving.
+/// Timeout for outstanding responses and read marks on exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
@@ -31,15 +33,15 @@ All messages that are shown, from any sender, are acknowledged and marked as rea
 are online. On leaving, the command waits a few seconds for this, and for lines without a tick. If that is not enough, the
 exit code is 4 or 69.")]
 pub(crate) struct Args {
-    /// The user. DEVICE may be left out if the account has only one device here.
+    /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
     user: Identity,
-    /// The other person, or a group.
+    /// The user or group to chat with.
     #[arg(value_name = "PHONE", value_parser = parse_user)]
     peer: UserId,
 }
 
-/// The number of an own line, and its status.
+/// A sent line's number and its delivery status.
 type StatusUpdate = (usize, Result<SendResult, Error>);
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
@@ -57,7 +59,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let (mut responses, mut status_updates) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut reads = FuturesUnordered::new();
     let (mut number, mut unsent) = (0, 0);
-    print_line(&format!("Talking to {}. /quit leaves.", args.peer))?;
+    print_line(&format!("Chatting with {}. Type /quit to exit.", args.peer))?;
     loop {
         tokio::select! {
             () = stop.wait() => break,
@@ -71,7 +73,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                     let send = client.send(args.peer.as_str(), body, SendOptions::default().kind(Kind::Text));
                     let handle = tokio::select! {
                         handle = send => handle?,
-                        // `send` waits while too many lines are unanswered, which may last for long.
+                        // `send` blocks while too many lines are pending, possibly for a long time.
                         () = stop.wait() => {
                             unsent = 1;
                             break;
@@ -110,7 +112,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                     status_updates.push(self::await_status(&client, number, response, status));
                 }
             }
-            // A rejected read mark is ignored: only the other person's `read` tick is missing.
+            // Ignore rejected read marks: the only effect is that the peer gets no read receipt.
             Some(_) = reads.next(), if !reads.is_empty() => {}
             Some(Ok(event)) = events.next() => print_event(&event)?,
             error = client.ended() => return Err(error.into()),
@@ -126,7 +128,9 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let message = match (pending, unread) {
         (0, 0) => return Ok(Exit::Done),
         (0, unread) => format!("{unread} messages were shown, but may not be marked as read"),
-        (pending, _) => format!("{pending} of {number} lines unanswered, perhaps not sent"),
+        (pending, _) => {
+            format!("no response for {pending} of {number} lines; they may not have been sent")
+        }
     };
     Err(Failure::timed_out(&message, connection_state.as_ref()))
 }
@@ -139,7 +143,7 @@ fn print_event(event: &Event) -> std::io::Result<()> {
     }
 }
 
-/// Shows the first ticks that are still missing, and waits until all shown messages are marked as read.
+/// Prints the outstanding first ticks and waits until all displayed messages are marked as read.
 async fn flush(
     client: &Client,
     responses: &mut FuturesUnordered<impl Future<Output = StatusUpdate>>,
@@ -171,7 +175,7 @@ async fn await_status(
     (number, client.wait_status(&response, status).await)
 }
 
-/// Shows a tick, and returns the next status to wait for.
+/// Prints a delivery status and returns the next status to wait for.
 fn print_status(
     (number, result): StatusUpdate,
 ) -> std::io::Result<Option<(usize, SendResult, Status)>> {
@@ -196,7 +200,8 @@ fn print_status(
     Ok(next.map(|status| (number, response, status)))
 }
 
-/// Returns `None` for own messages that are shown already, or that belong to another conversation.
+/// Formats an incoming entry. Returns `None` for the user's own messages that are already displayed
+/// or belong to another conversation.
 fn format_incoming(incoming: &Incoming, peer: &UserId) -> Option<String> {
     Some(match incoming {
         Incoming::Delivery(delivery) => {
@@ -224,13 +229,13 @@ fn format_incoming(incoming: &Incoming, peer: &UserId) -> Option<String> {
     })
 }
 
-/// What the other person does at the moment.
+/// Formats the peer's presence or typing notification.
 fn format_ephemeral_event(ephemeral: &EphemeralEvent, peer: &UserId) -> Option<&'static str> {
     if ephemeral.from != peer.as_str() {
         return None;
     }
     Some(match ephemeral.event.as_ref()? {
-        ephemeral_event::Event::Typing(true) => "  (is writing)",
+        ephemeral_event::Event::Typing(true) => "  (is typing)",
         ephemeral_event::Event::Typing(false)
         | ephemeral_event::Event::Pubsub(_)
         | ephemeral_event::Event::Iq(_) => {
@@ -241,7 +246,7 @@ fn format_ephemeral_event(ephemeral: &EphemeralEvent, peer: &UserId) -> Option<&
     })
 }
 
-/// Returns `None` if the user wants to leave.
+/// Converts an input line to a message body. Returns `None` if the user wants to quit.
 fn parse_input(line: Vec<u8>) -> Option<Bytes> {
     let line = String::from_utf8_lossy(&line).trim_end().to_owned();
     (line != "/quit").then(|| line.into())

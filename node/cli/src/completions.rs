@@ -1,4 +1,4 @@
-//! `roost completions`: prints completion scripts for shells.
+//! `roost completions`: prints shell completion scripts.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use crate::exit_code::{Exit, Failure};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The shell.
+    /// The shell to generate completions for.
     shell: Shell,
 }
 

@@ -1,4 +1,4 @@
-//! Arguments that several commands share: servers, credentials and admin token.
+//! Arguments shared by several commands: servers, credentials and the admin token.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,20 +13,20 @@ use roost_server::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
 
 use crate::exit_code::{Exit, Failure};
 
-/// Where `roost dev` serves clients.
+/// Client addresses of `roost dev`.
 const DEV_SERVERS: [&str; 3] = ["127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403"];
-/// Where a node serves administrators by default.
+/// Default admin address of a node.
 const ADMIN_SERVER: &str = "127.0.0.1:7650";
-/// Where `roost dev` leaves the admin token.
+/// Path of the admin token written by `roost dev`.
 const DEV_TOKEN: &str = ".roost/admin.token";
-/// Where `roost dev --tls` leaves its certificate.
+/// Path of the certificate written by `roost dev --tls`.
 const DEV_CERTIFICATE: &str = ".roost/tls.crt";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct ServerArgs {
-    /// Servers to use, each host:port, separated by commas [default: 127.0.0.1:7401, 7402 and 7403, as `roost dev` opens them].
-    /// The commands for administrators use the nodes' ports for administrators [default: those that are listed beside the
-    /// admin token], and ignore ROOST_SERVER.
+    /// Comma-separated list of servers, as host:port [default: 127.0.0.1:7401, 7402 and 7403, the
+    /// ports of `roost dev`]. Admin commands use the nodes' admin ports instead [default: those
+    /// listed next to the admin token] and ignore ROOST_SERVER.
     #[arg(
         long,
         global = true,
@@ -35,18 +35,20 @@ pub(crate) struct ServerArgs {
         value_delimiter = ','
     )]
     pub(crate) server: Vec<String>,
-    /// Connect with TLS, and trust only the certificates and authorities in this PEM file. If the file does not exist, servers
-    /// on this host are used without TLS. [default: without --server .roost/tls.crt in the current directory, which
-    /// `roost dev --tls` writes; with --server the system's authorities, and TLS only for servers that begin with https://]
+    /// Connect over TLS, trusting only the certificates and CAs in this PEM file. If the file does
+    /// not exist, connections to local servers do not use TLS. [default: without --server,
+    /// .roost/tls.crt in the current directory, as written by `roost dev --tls`; with --server, the
+    /// system CAs, and TLS only for https:// servers]
     #[arg(long, global = true, env = "ROOST_CA", value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Where credentials are kept, as DIR/PHONE/DEVICE.json [default: the user's config directory].
+    /// Directory for credentials, stored as DIR/PHONE/DEVICE.json [default: the user's config
+    /// directory].
     #[arg(long, global = true, value_name = "DIR")]
     credentials: Option<PathBuf>,
 }
 
 impl ServerArgs {
-    /// The servers to use, and which of their certificates to trust.
+    /// Returns the servers to connect to and the certificates to trust.
     pub(crate) fn servers(&self) -> (Vec<String>, Trust) {
         let explicit = self.server.iter().map(|server| server.trim().to_owned());
         let mut servers: Vec<String> = explicit.filter(|server| !server.is_empty()).collect();
@@ -56,12 +58,12 @@ impl ServerArgs {
             ca = ca.or_else(|| Some(PathBuf::from(DEV_CERTIFICATE)));
         }
         let all_local = servers.iter().all(|server| is_loopback(server));
-        // A file in a directory that cannot be searched may exist, so it does not turn TLS off.
+        // A file in an inaccessible directory may still exist, so that error does not disable TLS.
         let is_missing = |file: &PathBuf| matches!(file.try_exists(), Ok(false));
         let Some(ca) = ca.filter(|file| !all_local || !is_missing(file)) else {
             return (servers, Trust::System);
         };
-        // An address without a scheme would mean no encryption.
+        // An address without a scheme would be unencrypted.
         for server in servers.iter_mut().filter(|server| !server.contains("://")) {
             server.insert_str(0, "https://");
         }
@@ -77,10 +79,13 @@ impl ServerArgs {
             .map(PathBuf::from)
             .or_else(|| env_var("HOME").map(|home| PathBuf::from(home).join(".config")))
             .map(|config| config.join("roost"))
-            .ok_or_else(|| Failure::usage("there is no home directory: use --credentials DIR"))
+            .ok_or_else(|| {
+                Failure::usage("cannot determine the home directory: use --credentials DIR")
+            })
     }
 
-    /// These options as they were given, for a command that another command prints. Begins with a space if there are any.
+    /// Formats these options as given, for use in a suggested command. Starts with a space unless
+    /// empty.
     pub(crate) fn format_flags(&self) -> String {
         let mut text = String::new();
         if !self.server.is_empty() {
@@ -94,13 +99,13 @@ impl ServerArgs {
         text
     }
 
-    /// A client of the accounts service.
+    /// Returns a client for the accounts service.
     pub(crate) fn accounts(&self) -> Result<Accounts, Failure> {
         let (servers, trust) = self.servers();
         Ok(Accounts::new(servers)?.trust(trust))
     }
 
-    /// The client for an account's own settings, with the credentials of this device.
+    /// Returns a client for managing the account, authenticated as this device.
     pub(crate) fn account_client(&self, identity: &Identity) -> Result<AccountClient, Failure> {
         Ok(self.accounts()?.login(&self.load_credentials(identity)?)?)
     }
@@ -110,7 +115,7 @@ impl ServerArgs {
         Ok(Credentials::load(&dir, user, identity.device.as_deref())?)
     }
 
-    /// The options of a client that logs in as `who`, for sending only.
+    /// Returns the options for a send-only client that logs in as `identity`.
     pub(crate) fn client(&self, identity: &Identity) -> Result<Options, Failure> {
         let credentials = self.load_credentials(identity)?;
         let (servers, trust) = self.servers();
@@ -122,7 +127,7 @@ impl ServerArgs {
     }
 }
 
-/// Whether a server, with or without a scheme, is on this host.
+/// Whether a server address, with or without a scheme, is a loopback address.
 fn is_loopback(server: &str) -> bool {
     let address = server.rsplit("://").next().unwrap_or_default();
     let address = address.parse::<SocketAddr>();
@@ -131,7 +136,7 @@ fn is_loopback(server: &str) -> bool {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct AdminArgs {
-    /// File with the admin token. Nodes and `roost dev` write it to their data directories.
+    /// File containing the admin token. Nodes and `roost dev` write it to their data directories.
     #[arg(
         long,
         value_name = "FILE",
@@ -142,19 +147,20 @@ pub(crate) struct AdminArgs {
 }
 
 impl AdminArgs {
-    /// The file with the cluster's secret.
+    /// Returns the path of the cluster secret.
     pub(crate) fn secret_file(&self) -> PathBuf {
         self.admin_token.with_file_name(SECRET_FILE)
     }
 
-    /// A client for `--server`, for `ROOST_ADMIN_SERVER`, or for the servers that are listed beside the token.
+    /// Returns an admin client for `--server`, `ROOST_ADMIN_SERVER`, or the servers listed next to
+    /// the token.
     pub(crate) fn admin(&self, server: &ServerArgs) -> Result<Admin, Failure> {
         let file = &self.admin_token;
         let token = fs::read_to_string(file).map_err(|error| {
             Failure::new(
                 Exit::Credentials,
                 format!(
-                    "no admin token in {}: {error}; use --admin-token FILE (it is admin.token in a node's data directory)",
+                    "cannot read the admin token from {}: {error}; use --admin-token FILE (admin.token in a node's data directory)",
                     file.display()
                 ),
             )
@@ -175,17 +181,17 @@ impl AdminArgs {
     }
 }
 
-/// `PHONE` or `PHONE/DEVICE`.
+/// An account and optional device, written as `PHONE` or `PHONE/DEVICE`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) user: UserId,
     pub(crate) device: Option<String>,
 }
 
-/// The account that a command changes.
+/// The account that a command acts on.
 #[derive(Debug, clap::Args)]
 pub(crate) struct IdentityArgs {
-    /// Your account. DEVICE may be left out if the account has only one device here.
+    /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
     pub(crate) who: Identity,
 }
@@ -195,7 +201,7 @@ impl std::str::FromStr for Identity {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (user, device) = match text.split_once('/') {
-            Some((_, "")) => return Err("the device's name is missing after '/'".to_owned()),
+            Some((_, "")) => return Err("missing device name after '/'".to_owned()),
             Some((user, device)) => (user, Some(device.to_owned())),
             None => (text, None),
         };
@@ -206,8 +212,9 @@ impl std::str::FromStr for Identity {
     }
 }
 
-/// A service's name, `user:ID` or `group:ID` of an app, or a phone number with country code. Spaces, brackets and dashes in a number are ignored, and so is the
-/// zero in "+49 (0)151 ...". The server reads numbers in the same way.
+/// Parses a service account name, an app's `user:ID` or `group:ID`, or a phone number with country
+/// code. Spaces, parentheses and dashes in a number are ignored, as is the zero in "+49 (0)151
+/// ...". The server parses numbers the same way.
 pub(crate) fn parse_user(text: &str) -> Result<UserId, String> {
     let text = text.trim();
     if text.contains(':') {

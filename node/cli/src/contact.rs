@@ -1,4 +1,4 @@
-//! `roost contact` and `roost profile`: the people that an account knows, and what they see of it.
+//! `roost contact` and `roost profile`: an account's contacts and the profile they see.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use crate::connection_args::{IdentityArgs, ServerArgs, parse_user};
 use crate::exit_code::{Exit, Failure};
 use crate::output::sanitize;
 
-/// Phone numbers in one call of the cluster.
+/// Number of phone numbers per lookup request.
 const LOOKUP_BATCH_SIZE: usize = 1000;
 
 #[derive(Debug, clap::Args)]
@@ -24,75 +24,75 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show your contacts, and who asks to see when you are online.
+    /// List your contacts and pending requests to see when you are online.
     List {
         #[command(flatten)]
         by: IdentityArgs,
     },
-    /// Show which phone numbers have an account here.
+    /// Show which phone numbers have an account on this cluster.
     Find {
         #[command(flatten)]
         by: IdentityArgs,
-        /// The phone numbers, with country codes. Without any, they are read from standard input, one on each line.
+        /// Phone numbers with country codes. If omitted, they are read from standard input, one per
+        /// line.
         #[arg(value_name = "PHONE")]
         phones: Vec<String>,
     },
-    /// Add a person or change the name, and ask to see when the person is online.
+    /// Add or rename a contact, and request to see when they are online.
     Add {
         #[command(flatten)]
         by: IdentityArgs,
-        /// The person.
+        /// The user to add.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         user: UserId,
-        /// The name that you give the person.
+        /// Your name for the contact.
         #[arg(long, value_name = "NAME", default_value = "")]
         name: String,
     },
-    /// Let a person see when you are online.
+    /// Allow a user to see when you are online.
     Allow {
         #[command(flatten)]
         by: IdentityArgs,
-        /// The person.
+        /// The user to allow.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         user: UserId,
     },
-    /// Do not let a person see when you are online.
+    /// Prevent a user from seeing when you are online.
     Deny {
         #[command(flatten)]
         by: IdentityArgs,
-        /// The person.
+        /// The user to deny.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         user: UserId,
     },
-    /// Remove a person. Then none of you sees any more when the other one is online.
+    /// Remove a contact. Neither of you will see when the other is online.
     Remove {
         #[command(flatten)]
         by: IdentityArgs,
-        /// The person.
+        /// The contact to remove.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         user: UserId,
     },
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Without an option that changes it, the command shows the profile of PHONE, or your own.")]
+#[command(after_help = "If no changes are specified, shows the profile of PHONE, or your own.")]
 pub(crate) struct ProfileArgs {
     #[command(flatten)]
     by: IdentityArgs,
-    /// Another person.
+    /// The user whose profile to show.
     #[arg(value_name = "PHONE", value_parser = parse_user, conflicts_with_all = ["name", "avatar", "contacts_only", "unlisted"])]
     user: Option<UserId>,
-    /// Show this name to other people.
+    /// Set the name that other users see.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Show this picture to other people: a PNG or JPEG file of at most 64 KiB.
+    /// Set your avatar: a PNG or JPEG file of at most 64 KiB.
     #[arg(long, value_name = "FILE")]
     avatar: Option<PathBuf>,
-    /// Show name and picture only to your contacts: true or false.
+    /// Show your name and avatar only to your contacts: true or false.
     #[arg(long, value_name = "BOOL")]
     contacts_only: Option<bool>,
-    /// Let nobody find you by your phone number: true or false.
+    /// Prevent others from finding you by phone number: true or false.
     #[arg(long, value_name = "BOOL")]
     unlisted: Option<bool>,
 }
@@ -134,13 +134,13 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             let account = server.account_client(&by.who)?;
             let allow = Subscription::Subscribed;
             account.subscribe(user.as_str(), allow).await?;
-            writeln!(out, "{user} sees when you are online")?;
+            writeln!(out, "{user} can see when you are online")?;
         }
         Action::Deny { by, user } => {
             let account = server.account_client(&by.who)?;
             let deny = Subscription::Unsubscribed;
             account.subscribe(user.as_str(), deny).await?;
-            writeln!(out, "{user} does not see when you are online")?;
+            writeln!(out, "{user} cannot see when you are online")?;
         }
         Action::Remove { by, user } => {
             let account = server.account_client(&by.who)?;
@@ -156,16 +156,16 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     Ok(Exit::Done)
 }
 
-/// A contact as a line: user id, name, and who sees whom.
+/// Formats a contact as one line: user id, name, and presence subscription in each direction.
 fn format_contact(contact: &Contact) -> String {
     let outgoing = match (contact.is_subscribed, contact.is_pending_out) {
-        (true, _) => "you see when online",
-        (false, true) => "you have asked",
+        (true, _) => "you see when they are online",
+        (false, true) => "request sent",
         (false, false) => "-",
     };
     let incoming = match (contact.is_subscriber, contact.is_pending_in) {
         (true, _) => "sees when you are online",
-        (false, true) => "asks to see when you are online",
+        (false, true) => "wants to see when you are online",
         (false, false) => "-",
     };
     let name = sanitize(&contact.name);
@@ -175,10 +175,10 @@ fn format_contact(contact: &Contact) -> String {
     )
 }
 
-/// A profile as a line: name, size of the picture, and when the person was last online, if that may be seen.
+/// Formats a profile as one line: name, avatar size, and last-seen time if visible.
 fn format_profile(profile: &Profile) -> String {
     let (name, bytes) = (sanitize(&profile.name), profile.avatar.len());
-    let line = format!("{name}\t{bytes} bytes of picture");
+    let line = format!("{name}\t{bytes} bytes of avatar");
     if profile.last_seen_ms == 0 {
         return line;
     }
@@ -187,14 +187,14 @@ fn format_profile(profile: &Profile) -> String {
     format!("{line}\tlast seen {seen}")
 }
 
-/// Reads a picture, and finds its type.
+/// Reads an avatar image and detects its MIME type.
 pub(crate) fn read_avatar(file: &Path) -> Result<(bytes::Bytes, String), Failure> {
     let image = std::fs::read(file)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", file.display())))?;
     let mime_type = match &image[..] {
         [0x89, b'P', b'N', b'G', ..] => "image/png",
         [0xff, 0xd8, ..] => "image/jpeg",
-        _ => return Err(Failure::usage("the picture is neither PNG nor JPEG")),
+        _ => return Err(Failure::usage("the image must be a PNG or JPEG file")),
     };
     Ok((image.into(), mime_type.to_owned()))
 }

@@ -1,4 +1,5 @@
-//! `roost dev`: runs a cluster of real node processes on this host until Ctrl-C. The nodes run this same executable.
+//! `roost dev`: runs a cluster of real node processes on this host until Ctrl-C. The nodes run this
+//! same executable.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -22,68 +23,72 @@ const DEFAULT_NODES: u16 = 3;
 const DEFAULT_SHARDS: u32 = 16;
 const DEFAULT_DATA_DIR: &str = ".roost";
 const DEFAULT_BASE_PORT: u16 = 7400;
-/// Records how the cluster was created. The file also shows that `roost dev` made the directory.
+/// File that records the cluster's parameters. It also marks the directory as created by
+/// `roost dev`.
 const MANIFEST_FILE: &str = "dev.toml";
-/// Locked while a cluster runs on the directory.
+/// Locked while a cluster is using the directory.
 const LOCK_FILE: &str = "dev.lock";
 const TOKEN_FILE: &str = "admin.token";
 const CERTIFICATE_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
-/// How long the nodes may take to hand over leadership and stop.
+/// Grace period for the nodes to transfer leadership and stop.
 const STOP_GRACE: Duration = Duration::from_secs(15);
-/// Delay before a dead node is started again. Without it, a node that always fails at once would use up the processor.
+/// Delay before restarting a dead node, so that a crash loop does not hog the CPU.
 const RESPAWN_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How many nodes [default: 3, later as before]. With more nodes than before, the new ones join the cluster.
+    /// Number of nodes [default: 3, or the same as the previous run]. If increased, the new nodes
+    /// join the cluster.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(roost_local::NODES_MAX)))]
     nodes: Option<u16>,
-    /// How many shards, a power of two; fixed when the data directory is created [default: 16].
+    /// Number of shards, a power of two; fixed when the data directory is created [default: 16].
     #[arg(long, value_parser = parse_shards)]
     shards: Option<u32>,
-    /// Directory for all data. The next run continues with it.
+    /// Directory for all data. The next run resumes from it.
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
     data_dir: PathBuf,
-    /// Delete the data of earlier runs first.
+    /// Delete data from previous runs before starting.
     #[arg(long)]
     fresh: bool,
-    /// Node k serves clients on PORT+k, peers on PORT+100+k, health and metrics on PORT+200+k, administrators on PORT+250+k,
-    /// browsers on PORT+300+k, and XMPP on PORT+400+k.
+    /// Node k listens for clients on PORT+k, peers on PORT+100+k, health and metrics on PORT+200+k,
+    /// admin requests on PORT+250+k, browsers on PORT+300+k, and XMPP on PORT+400+k.
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_BASE_PORT)]
     base_port: u16,
-    /// Start a node again when it dies.
+    /// Restart nodes that exit.
     #[arg(long)]
     respawn: bool,
-    /// Serve clients with TLS, with a certificate made for this host: tls.crt in the data directory. Other commands find
-    /// .roost/tls.crt if they run in the same directory; otherwise name the file with --ca.
+    /// Serve clients over TLS, with a self-signed certificate for this host: tls.crt in the data
+    /// directory. Other commands run from the same directory find .roost/tls.crt automatically;
+    /// otherwise pass it with --ca.
     #[arg(long)]
     tls: bool,
-    /// Serve the chat for browsers from this directory [default: `web` beside this program, which `cargo xtask web` builds].
+    /// Serve the web app from this directory [default: `web` next to this binary, as built by
+    /// `cargo xtask web`].
     #[arg(long, value_name = "DIR")]
     web: Option<PathBuf>,
-    /// Let the users of your app log in with tokens: the URL or the path of its JSON Web Key Set.
+    /// Let your app's users log in with tokens: the URL or path of its JSON Web Key Set.
     #[arg(long, value_name = "URL_OR_FILE")]
     app_jwks: Option<String>,
-    /// Let pages of this site use the nodes, such as http://127.0.0.1:8080. May be repeated.
+    /// Allow web pages from this origin to connect, such as http://127.0.0.1:8080. May be repeated.
     #[arg(long = "origin", value_name = "URL")]
     origins: Vec<String>,
 }
 
-/// How the cluster was created, and how many nodes it has now.
+/// The cluster's creation parameters and current node count.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Manifest {
     nodes: u16,
     shards: u32,
-    /// The only one of `cluster.tokens`.
+    /// The only entry in `cluster.tokens`.
     token: Token,
 }
 
 fn parse_shards(text: &str) -> Result<u32, String> {
     match text.parse() {
         Ok(shards) if u32::is_power_of_two(shards) && shards <= 4096 => Ok(shards),
-        _ => Err("a power of two from 1 to 4096".to_owned()),
+        _ => Err("expected a power of two from 1 to 4096".to_owned()),
     }
 }
 
@@ -149,7 +154,8 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// The settings of all nodes that follow from the options. Webhooks may call programs on this host.
+/// Returns the settings derived from the options, shared by all nodes. Webhooks are allowed to call
+/// this host.
 fn node_settings(args: &Args) -> Result<toml::Table, Failure> {
     let absolute = |path: &Path| -> Result<String, Failure> {
         let path = std::path::absolute(path).map_err(file_error(path))?;
@@ -172,25 +178,28 @@ fn node_settings(args: &Args) -> Result<toml::Table, Failure> {
     })
 }
 
-/// Prints the text messages and wake-ups that the nodes send to phones. Never returns.
+/// Prints the SMS and push notifications that the nodes send to phones. Never returns.
 async fn print_notifications(mut sms_sink: SmsSink) {
-    // Asynchronous, so that a stalled terminal delays neither respawns nor Ctrl-C.
+    // Write asynchronously, so that a stalled terminal delays neither respawns nor Ctrl-C.
     let mut out = tokio::io::stdout();
     loop {
         let line = match sms_sink.next_event().await {
-            SinkEvent::Sms(text) => format!("text message to {}: {}", text.to, text.text),
+            SinkEvent::Sms(text) => format!("SMS to {}: {}", text.to, text.text),
             SinkEvent::Push(wake) => {
                 let reason = if wake.urgent { "a call" } else { "a message" };
-                format!("{} of {} is woken for {reason}", wake.token, wake.user)
+                format!(
+                    "push notification to {} of {} for {reason}",
+                    wake.token, wake.user
+                )
             }
         };
-        // Without a terminal there is no reader, and the cluster still runs.
+        // Ignore write errors: the cluster keeps running even if the terminal is gone.
         drop(out.write_all(format!("{line}\n").as_bytes()).await);
         drop(out.flush().await);
     }
 }
 
-/// Watches the nodes until the command is told to stop, or no node runs any more.
+/// Supervises the nodes until a stop signal arrives or all nodes have exited.
 async fn supervise(
     args: &Args,
     cluster: &mut Cluster,
@@ -209,19 +218,19 @@ async fn supervise(
             }
         } else if !any_running(cluster) {
             return Err(Failure::internal(
-                "no node is running any more; run `roost dev` again to continue with the same data",
+                "all nodes have exited; run `roost dev` again to resume with the same data",
             ));
         }
     }
 }
 
-/// Tries to start the node until it runs.
+/// Restarts the node, retrying until it succeeds.
 async fn respawn(cluster: &mut Cluster, k: u16) {
     loop {
         tokio::time::sleep(RESPAWN_DELAY).await;
         match cluster.node_mut(k).start() {
-            Ok(()) => return stderr::write_line(&format!("node-{k} is started again")),
-            Err(error) => stderr::write_line(&format!("node-{k} cannot be started again: {error}")),
+            Ok(()) => return stderr::write_line(&format!("node-{k} was restarted")),
+            Err(error) => stderr::write_line(&format!("failed to restart node-{k}: {error}")),
         }
     }
 }
@@ -234,9 +243,9 @@ fn any_running(cluster: &mut Cluster) -> bool {
 fn report_exit(args: &Args, cluster: &Cluster, k: u16, status: ExitStatus) {
     let log = cluster.node(k).log_file();
     let next = if args.respawn {
-        "it will be started again"
+        "it will be restarted"
     } else {
-        "it is not started again (see --respawn)"
+        "it will not be restarted (see --respawn)"
     };
     stderr::write_line(&format!(
         "node-{k} has ended ({status}); {next}; its log is {}",
@@ -281,13 +290,13 @@ fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Resu
         ca
     };
     if args.web.is_some() || Web::default().directory().is_some() {
-        // A browser keeps the data of each address apart.
+        // Browsers keep separate storage for each origin.
         let pages = cluster.nodes().iter().take(2).map(|node| node.web_url());
         let pages: Vec<String> = pages.collect();
         let pages = pages.join(" and ");
         writeln!(
             out,
-            "\nThe chat is at {pages} (the PINs appear here). Each address can be another person in the same browser."
+            "\nThe web app is at {pages} (PINs are printed here). You can sign in as a different user at each address in the same browser."
         )?;
     }
     writeln!(
@@ -303,7 +312,8 @@ fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Resu
     out.flush()
 }
 
-/// Creates the directory and locks it: only one cluster may run on it. Dropping the file releases the lock.
+/// Creates and locks the directory, so that only one cluster can use it. Dropping the file releases
+/// the lock.
 fn lock_data_dir(dir: &Path) -> Result<File, Failure> {
     fs::DirBuilder::new()
         .recursive(true)
@@ -320,14 +330,14 @@ fn lock_data_dir(dir: &Path) -> Result<File, Failure> {
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => Err(Failure::usage(format!(
-            "a cluster runs on {} already: stop it, or choose another --data-dir",
+            "a cluster is already running in {}: stop it, or choose another --data-dir",
             dir.display()
         ))),
         Err(fs::TryLockError::Error(error)) => Err(file_error(&path)(error)),
     }
 }
 
-/// Deletes the data of earlier runs. A directory that `roost dev` did not make is left alone.
+/// Deletes data from previous runs. Fails if the directory was not created by `roost dev`.
 fn clear_data_dir(dir: &Path) -> Result<(), Failure> {
     let entries = fs::read_dir(dir).map_err(file_error(dir))?;
     let paths: Vec<PathBuf> = entries
@@ -340,11 +350,11 @@ fn clear_data_dir(dir: &Path) -> Result<(), Failure> {
         .collect();
     if !others.is_empty() && !dir.join(MANIFEST_FILE).exists() {
         return Err(Failure::usage(format!(
-            "{} was not made by `roost dev`, so --fresh does not delete it: choose another --data-dir",
+            "{} was not created by `roost dev`, so --fresh will not delete it: choose another --data-dir",
             dir.display()
         )));
     }
-    // The record is deleted last, so that after an interrupted run the directory can still be cleared.
+    // Delete the manifest last, so that the directory can still be cleared after an interruption.
     let (manifests, rest): (Vec<&PathBuf>, Vec<&PathBuf>) = others
         .into_iter()
         .partition(|path| path.ends_with(MANIFEST_FILE));
@@ -359,8 +369,8 @@ fn clear_data_dir(dir: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads how the cluster was created, and rejects what cannot change. A cluster may get more nodes. In an empty directory,
-/// writes the record.
+/// Loads the manifest, or creates it in an empty directory. The node count may grow; any other
+/// change is rejected.
 fn load_or_create_manifest(
     dir: &Path,
     nodes: Option<u16>,
@@ -385,7 +395,7 @@ fn load_or_create_manifest(
     };
     let reject = |option: &str, actual: u32, requested: u32| {
         Err(Failure::usage(format!(
-            "{} was created with {actual} {option}, not {requested}: leave out --{option}, or delete the data with --fresh",
+            "{} was created with {actual} {option}, not {requested}: omit --{option}, or delete the data with --fresh",
             dir.display()
         )))
     };
@@ -408,14 +418,15 @@ fn write_manifest(path: &Path, manifest: Manifest) -> Result<Manifest, Failure> 
     Ok(manifest)
 }
 
-/// Makes the certificate for clients, unless an earlier run has made it. Without TLS, deletes it, because other commands use
-/// TLS where they find it. Returns whether there is one.
+/// Generates the client-facing certificate unless it already exists. Without TLS, deletes it
+/// instead, because other commands use TLS whenever they find it. Returns whether a certificate
+/// exists.
 fn prepare_certificate(dir: &Path, use_tls: bool) -> Result<bool, Failure> {
     let (certificate, key) = (dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
     match (use_tls, certificate.exists()) {
         (true, false) => {
             let created = SelfSigned::generate().map_err(|error| {
-                Failure::internal(format!("cannot make a certificate: {error}"))
+                Failure::internal(format!("cannot generate a certificate: {error}"))
             })?;
             write_atomically(&key, created.key.as_bytes(), 0o600)?;
             write_atomically(&certificate, created.certificate.as_bytes(), 0o644)?;
@@ -426,7 +437,7 @@ fn prepare_certificate(dir: &Path, use_tls: bool) -> Result<bool, Failure> {
     Ok(use_tls)
 }
 
-/// Copies the admin token again when a node has written a new one.
+/// Updates the copy of the admin token whenever a node writes a new one.
 async fn sync_admin_token(node_tokens: &[PathBuf], dir: &Path) -> Result<(), Failure> {
     let local_token = dir.join(TOKEN_FILE);
     let modified_at = |file: &&PathBuf| file.metadata().and_then(|file| file.modified()).ok();
@@ -445,7 +456,7 @@ fn write_token(path: &Path, token: &str) -> Result<(), Failure> {
     write_atomically(path, format!("{token}\n").as_bytes(), 0o600)
 }
 
-/// Writes a file completely or not at all. An older file is replaced.
+/// Writes a file atomically, replacing any existing one.
 fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Failure> {
     let temp_path = path.with_extension("draft");
     let write = || -> io::Result<()> {
@@ -480,7 +491,7 @@ impl From<roost_local::Error> for Failure {
             Error::Exited { ref log, .. } | Error::NotReady { ref log, .. } => {
                 let text = error.to_string();
                 let option = text.split("; the end of").next().unwrap_or(&text);
-                Self::internal(format!("{option}; {} says why", log.display()))
+                Self::internal(format!("{option}; see {} for details", log.display()))
             }
             _ => Self::internal(error.to_string()),
         }
@@ -527,7 +538,11 @@ mod tests {
         fs::create_dir(dir.path().join("node-1")).unwrap();
         clear_data_dir(dir.path()).unwrap();
         let remaining: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
-        assert_eq!(remaining.len(), 1, "only the lock: {remaining:?}");
+        assert_eq!(
+            remaining.len(),
+            1,
+            "only the lock file should remain: {remaining:?}"
+        );
     }
 
     #[test]

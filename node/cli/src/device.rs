@@ -1,4 +1,4 @@
-//! `roost device`: the devices of a person's own account.
+//! `roost device`: manages the devices of the user's own account.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::str::FromStr;
@@ -25,19 +25,20 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show the devices of your account.
+    /// List your account's devices.
     List {
         #[command(flatten)]
         by: IdentityArgs,
     },
-    /// Add a device: get a code on a device that you have, and enter it on the new one.
+    /// Add a device: generate a code on an existing device and enter it on the new one.
     #[command(after_help = "\
 On a device that you have:  roost device link --as PHONE
 On the new device:          roost device link PHONE/CODE --device NAME
 
 The code is valid for 5 minutes, for one device. The new device gets the messages that are still waiting, and all later ones.")]
     Link {
-        /// Print a code for a new device of this account. DEVICE may be left out if the account has only one device here.
+        /// Print a link code for this account. DEVICE is optional if only one of the account's
+        /// devices is on this host.
         #[arg(
             long = "as",
             value_name = "PHONE[/DEVICE]",
@@ -45,45 +46,46 @@ The code is valid for 5 minutes, for one device. The new device gets the message
             conflicts_with_all = ["link", "device"]
         )]
         by: Option<Identity>,
-        /// The code, on the new device.
+        /// The link code, entered on the new device.
         #[arg(value_name = "PHONE/CODE", requires = "device")]
         link: Option<Link>,
         /// A name for the new device.
         #[arg(long, value_name = "NAME", value_parser = parse_device, requires = "link")]
         device: Option<String>,
     },
-    /// Let a push service wake a device when a message waits for it. Apps call this with the token that they get from the service.
+    /// Enable push notifications for a device that has messages waiting. Apps call this with the
+    /// token issued by the push service.
     Push {
         #[command(flatten)]
         by: IdentityArgs,
         /// The push service, or `off`.
         #[arg(value_enum)]
         service: Push,
-        /// What the service knows the device by. For a webhook, anything.
+        /// The device's token at the push service. For a webhook, any value.
         #[arg(value_name = "TOKEN", default_value = "", hide_default_value = true)]
         token: String,
     },
-    /// Give a device another name.
+    /// Rename a device.
     Rename {
         #[command(flatten)]
         by: IdentityArgs,
-        /// The device.
+        /// The current name.
         #[arg(value_name = "NAME", value_parser = parse_device)]
         name: String,
-        /// Its new name.
+        /// The new name.
         #[arg(value_name = "NEW_NAME", value_parser = parse_device)]
         new_name: String,
     },
-    /// Remove a device that was lost or is not used any more. It gets no more messages.
+    /// Remove a lost or unused device. It stops receiving messages.
     Remove {
         #[command(flatten)]
         by: IdentityArgs,
-        /// The device.
+        /// The device to remove.
         #[arg(value_name = "NAME", value_parser = parse_device)]
         name: String,
     },
-    /// Add a device that logs in with a password, for other programs, and print the password. Such a device sends and receives,
-    /// but cannot change your account.
+    /// Add a password-authenticated device for third-party clients, and print its password. It can
+    /// send and receive messages but cannot change your account.
     Password {
         #[command(flatten)]
         by: IdentityArgs,
@@ -99,11 +101,11 @@ enum Push {
     Fcm,
     /// Apple Push Notification service.
     Apns,
-    /// The push service of a browser.
+    /// The browser's Web Push service.
     Web,
-    /// A program that the operator of the cluster runs.
+    /// A webhook run by the cluster operator.
     Webhook,
-    /// The device is not woken any more.
+    /// Disable push notifications.
     Off,
 }
 
@@ -119,7 +121,7 @@ impl From<Push> for PushService {
     }
 }
 
-/// What an existing device shows to a new one: `PHONE/CODE`.
+/// A link code that an existing device displays for a new one: `PHONE/CODE`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Link {
     pub(crate) user: UserId,
@@ -129,11 +131,9 @@ pub(crate) struct Link {
 impl FromStr for Link {
     type Err = String;
 
-    /// People may type the code in lower case, and with spaces or dashes.
+    /// Accepts codes typed in lowercase or with spaces or dashes.
     fn from_str(text: &str) -> Result<Self, String> {
-        let (user, code) = text
-            .rsplit_once('/')
-            .ok_or("a code looks like PHONE/CODE")?;
+        let (user, code) = text.rsplit_once('/').ok_or("expected PHONE/CODE")?;
         Ok(Self {
             user: parse_user(user)?,
             code: code.replace([' ', '-'], "").to_ascii_uppercase(),
@@ -154,8 +154,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             let account = server.account_client(&by.who)?;
             account.set_push_target(service.into(), &token).await?;
             let message = match service {
-                Push::Off => "the device is not woken any more",
-                _ => "the device is woken when a message waits for it",
+                Push::Off => "push notifications are disabled for this device",
+                _ => "push notifications are enabled for this device",
             };
             writeln!(std::io::stdout(), "{message}")?;
         }
@@ -166,7 +166,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             let added = added.add_password_device(&device).await?;
             writeln!(std::io::stdout(), "{}", added.password)?;
             eprintln!(
-                "this is the password of {device} (device {}): store it now, it is not shown again",
+                "this is the password for {device} (device {}): save it now, it will not be shown again",
                 added.device
             );
         }
@@ -210,16 +210,19 @@ async fn print_link_code(identity: &Identity, server: &ServerArgs) -> Result<(),
     }
     writeln!(out, "{link}")?;
     let options = server.format_flags();
-    eprintln!("within {valid}, on the new device: roost device link {link} --device NAME{options}");
+    eprintln!(
+        "run this on the new device within {valid}: roost device link {link} --device NAME{options}"
+    );
     Ok(())
 }
 
-/// A QR code in half blocks. The colours are set, because scanners need a dark code on a light ground.
+/// Renders a QR code with half-block characters. Colors are set explicitly, because scanners need a
+/// dark code on a light background.
 fn render_qr_code(text: &str) -> Result<String, Failure> {
     const WHITE_ON_BLACK: &str = "\x1b[38;5;231;48;5;16m";
     const PLAIN: &str = "\x1b[0m";
     let code = QrCode::new(text)
-        .map_err(|error| Failure::internal(format!("cannot make a QR code: {error}")))?;
+        .map_err(|error| Failure::internal(format!("cannot generate a QR code: {error}")))?;
     let image = code
         .render::<Dense1x2>()
         .dark_color(Dense1x2::Light)
@@ -239,7 +242,7 @@ async fn link_device(link: &Link, device: &str, server: &ServerArgs) -> Result<(
     let path = path.display();
     writeln!(
         std::io::stdout(),
-        "{device} is a device of {user} now; credentials in {path}"
+        "linked {device} to {user}; credentials in {path}"
     )?;
     Ok(())
 }
@@ -253,14 +256,14 @@ async fn rename(
     let (dir, user) = (server.credentials_dir()?, identity.user.as_str());
     let account = server.account_client(identity)?;
     account.rename_device(name, new_name).await?;
-    // The device may be this one, or have its credentials here, too.
+    // The renamed device may be this one, or also have its credentials on this host.
     if name != new_name && Credentials::path(&dir, user, name)?.exists() {
         let mut credentials = Credentials::load(&dir, user, Some(name))?;
         new_name.clone_into(&mut credentials.device_name);
         credentials.save(&dir)?;
         Credentials::remove(&dir, user, name)?;
     }
-    writeln!(std::io::stdout(), "{name} is called {new_name} now")?;
+    writeln!(std::io::stdout(), "renamed {name} to {new_name}")?;
     Ok(())
 }
 

@@ -1,7 +1,7 @@
-//! `roost doctor`: checks whether a host is fit for a node, before the node starts or while it runs.
+//! `roost doctor`: checks whether a host is suitable for a node, before or after the node starts.
 //!
-//! Each check prints one line: ok, a warning, or a fault with what to do. The only change to the host is a scratch file in the
-//! data directory, which is removed.
+//! Each check prints one line: ok, a warning, or a fault with a suggested fix. The only change to
+//! the host is a scratch file in the data directory, which is removed afterward.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -20,18 +20,18 @@ use tokio::time::timeout;
 use crate::exit_code::{Exit, Failure};
 use crate::node::Settings;
 
-/// Number of syncs that are measured.
+/// Number of syncs to measure.
 const SYNC_SAMPLES: usize = 50;
-/// Time-out for all syncs together.
+/// Total timeout for all syncs.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes written before each sync, about as much as a batch of messages.
+/// Bytes written before each sync, roughly one batch of messages.
 const SYNC_BYTES: usize = 4096;
-/// Highest median time of a sync that counts as good. Disks made for databases are faster, and every accepted message waits for a
-/// sync.
+/// Median sync latency above which a warning is printed. Database-grade disks are faster, and every
+/// accepted message waits for a sync.
 const SYNC_WARNING_THRESHOLD: Duration = Duration::from_millis(10);
-/// Open files that the node needs besides those of clients, for the store and the links to other nodes.
+/// File descriptors needed for the store and peer links, in addition to client connections.
 const FILES_MIN: u64 = 4096;
-/// Time-out of a name lookup, a connection or a request.
+/// Timeout for a DNS lookup, connection attempt or request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
@@ -74,7 +74,7 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     ];
     findings.extend(check_startup(&config, SystemTime::now()).await);
     findings.push(if running {
-        finding(Verdict::Good, "node", "runs with this config")
+        finding(Verdict::Good, "node", "running with this config")
     } else {
         check_ports(&config)
     });
@@ -106,12 +106,8 @@ async fn is_node_running(config: &Config) -> bool {
 
 fn check_cpu() -> Finding {
     match roost_server::node::check_cpu_features() {
-        Ok(()) => finding(
-            Verdict::Good,
-            "processor",
-            "has the instructions that Roost needs",
-        ),
-        Err(error) => finding(Verdict::Fault, "processor", error.to_string()),
+        Ok(()) => finding(Verdict::Good, "CPU", "supports the required instructions"),
+        Err(error) => finding(Verdict::Fault, "CPU", error.to_string()),
     }
 }
 
@@ -121,24 +117,29 @@ fn check_open_files(config: &Config) -> Finding {
         Some(limit) if limit < FILES_MIN => finding(
             Verdict::Fault,
             "open files",
-            format!("at most {limit}; allow {required} (LimitNOFILE= in systemd, ulimit -Hn)"),
+            format!(
+                "the limit is {limit}; raise it to {required} (LimitNOFILE= in systemd, ulimit -Hn)"
+            ),
         ),
         Some(limit) if limit < required => finding(
             Verdict::Warning,
             "open files",
             format!(
-                "at most {limit}, so fewer clients than session.sessions_max; allow {required}"
+                "the limit is {limit}, too low for session.sessions_max clients; raise it to {required}"
             ),
         ),
         limit => finding(
             Verdict::Good,
             "open files",
-            limit.map_or_else(|| "no limit".to_owned(), |limit| format!("at most {limit}")),
+            limit.map_or_else(
+                || "no limit".to_owned(),
+                |limit| format!("the limit is {limit}"),
+            ),
         ),
     }
 }
 
-/// The data directory, or the nearest one above it that exists.
+/// Returns `directory` or its nearest existing ancestor.
 fn nearest_existing_dir(directory: &Path) -> &Path {
     let mut ancestors = directory.ancestors();
     ancestors
@@ -151,12 +152,14 @@ fn check_disk_space(config: &Config) -> Finding {
     match disk_space(nearest_existing_dir(&config.data_dir)) {
         Ok(space) => {
             let free = space.available_bytes.saturating_mul(100) / space.total_bytes.max(1);
-            let text = format!("{free}% of {} MiB are free", space.total_bytes >> 20);
+            let text = format!("{free}% of {} MiB free", space.total_bytes >> 20);
             match free {
                 free if free < reserve => finding(
                     Verdict::Fault,
                     "disk space",
-                    format!("{text}; below {reserve}% the node rejects messages: free some space"),
+                    format!(
+                        "{text}; the node rejects messages below {reserve}%: free up some space"
+                    ),
                 ),
                 free if free < 2 * reserve => finding(Verdict::Warning, "disk space", text),
                 _ => finding(Verdict::Good, "disk space", text),
@@ -170,12 +173,14 @@ fn check_sync_latency(data_dir: &Path) -> Finding {
     let subject = "disk syncs";
     let (sender, receiver) = mpsc::channel();
     let directory = nearest_existing_dir(data_dir).to_path_buf();
-    // A separate thread, because a disk that hangs may block it for ever.
+    // Use a separate thread, because a hung disk may block it forever.
     std::thread::spawn(move || sender.send(measure_syncs(&directory)));
     let mut times = match receiver.recv_timeout(SYNC_TIMEOUT) {
         Ok(Ok(times)) => times,
         Err(_) => {
-            let text = format!("{SYNC_SAMPLES} syncs take over {SYNC_TIMEOUT:?}: the disk hangs");
+            let text = format!(
+                "{SYNC_SAMPLES} syncs did not finish within {SYNC_TIMEOUT:?}: the disk is unresponsive"
+            );
             return finding(Verdict::Fault, subject, text);
         }
         Ok(Err(error)) => {
@@ -197,7 +202,7 @@ fn check_sync_latency(data_dir: &Path) -> Finding {
     }
 }
 
-/// Measures writes with a sync, like those of the write-ahead log.
+/// Measures the latency of synced writes like those of the write-ahead log.
 fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
     let path = ScratchFile(directory.join(format!(".roost-doctor-{}", std::process::id())));
     let file = File::create_new(&path.0)?;
@@ -211,17 +216,17 @@ fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
         .collect()
 }
 
-/// A file that is removed when this value is dropped.
+/// A file that is deleted on drop.
 struct ScratchFile(PathBuf);
 
 impl Drop for ScratchFile {
     fn drop(&mut self) {
-        // A failure is ignored: nothing can be done here, and the file's name says what it is.
+        // Ignore errors: nothing can be done here, and the file name identifies a leftover.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// Whether a time service keeps the clock right. Only the traces of the common services are known.
+/// Checks for a time synchronization service. Only the common services are detected.
 fn check_time_sync() -> Finding {
     let markers = [
         "/run/systemd/timesync/synchronized",
@@ -230,19 +235,23 @@ fn check_time_sync() -> Finding {
         "/var/lib/ntp",
     ];
     if markers.iter().any(|marker| Path::new(marker).exists()) {
-        finding(Verdict::Good, "clock", "a time service was found")
+        finding(
+            Verdict::Good,
+            "clock",
+            "found a time synchronization service",
+        )
     } else {
         finding(
             Verdict::Warning,
             "clock",
-            "no time service found; without one, on this host or its hypervisor, clocks drift apart",
+            "no time synchronization service found; clocks drift unless this host or its hypervisor runs one",
         )
     }
 }
 
 fn check_ports(config: &Config) -> Finding {
     match roost_server::node::check_ports(config) {
-        Ok(()) => finding(Verdict::Good, "ports", "all are free"),
+        Ok(()) => finding(Verdict::Good, "ports", "all available"),
         Err(error) => finding(Verdict::Fault, "ports", format!("{error:#}")),
     }
 }
@@ -266,8 +275,8 @@ async fn check_startup(config: &Config, now: SystemTime) -> Vec<Finding> {
     [usable].into_iter().chain(expiry).collect()
 }
 
-/// Checks the other initial nodes. A name that cannot be resolved is a fault: the cluster cannot be created. A node that does not
-/// listen is only a warning: it may not have started yet.
+/// Checks the other initial nodes. An unresolvable name is a fault, because the cluster cannot
+/// bootstrap. A node that is not listening is only a warning, because it may not have started yet.
 async fn check_peers(config: &Config) -> Vec<Finding> {
     let own_address = config.advertised_peer();
     let others = config
@@ -284,12 +293,12 @@ async fn check_peers(config: &Config) -> Vec<Finding> {
                 return finding(
                     Verdict::Fault,
                     subject,
-                    format!("{node}: the name server does not answer"),
+                    format!("{node}: DNS lookup timed out"),
                 );
             }
         }
         match timeout(PROBE_TIMEOUT, TcpStream::connect(node)).await {
-            Ok(Ok(_)) => finding(Verdict::Good, subject, format!("{node} listens")),
+            Ok(Ok(_)) => finding(Verdict::Good, subject, format!("{node} is listening")),
             Ok(Err(error)) => finding(
                 Verdict::Warning,
                 subject,
@@ -298,7 +307,7 @@ async fn check_peers(config: &Config) -> Vec<Finding> {
             Err(_) => finding(
                 Verdict::Warning,
                 subject,
-                format!("{node} does not answer; check for a firewall"),
+                format!("{node} is not responding; check for a firewall"),
             ),
         }
     });

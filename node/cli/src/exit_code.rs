@@ -1,4 +1,4 @@
-//! Exit codes, and the exit code and message of each error.
+//! Exit codes, and the mapping from errors to exit codes and messages.
 
 use std::time::Duration;
 use std::{fmt, io};
@@ -56,7 +56,7 @@ impl Exit {
     }
 }
 
-/// Why a command failed: one line for people, one exit code for scripts.
+/// A command failure: a one-line message for users and an exit code for scripts.
 #[derive(Debug)]
 pub(crate) struct Failure {
     exit: Exit,
@@ -79,7 +79,8 @@ impl Failure {
         Self::new(Exit::Usage, message)
     }
 
-    /// A time-out. `trouble` is what the client has last heard: it decides whether the servers are to blame.
+    /// Creates a timeout failure. `connection_state` is the client's last known state, which
+    /// determines whether the cluster is reported as unavailable.
     pub(crate) fn timed_out(message: &str, connection_state: Option<&ConnectionState>) -> Self {
         let is_quorum_lost = |rejection: &ServerError| rejection.code == Code::Unavailable;
         match connection_state {
@@ -89,12 +90,12 @@ impl Failure {
             }
             Some(ConnectionState::Rejected(rejection)) => Self::new(
                 Exit::Unavailable,
-                format!("{message}: the shard has no majority ({rejection}); see `roost status`"),
+                format!("{message}: the shard has no quorum ({rejection}); see `roost status`"),
             ),
             Some(ConnectionState::Disconnected(reason)) => Self::new(
                 Exit::Unavailable,
                 format!(
-                    "{message}: no server answers ({reason}); check --server, or start `roost dev`"
+                    "{message}: no server is reachable ({reason}); check --server, or start `roost dev`"
                 ),
             ),
         }
@@ -107,7 +108,7 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Always one line, even if a server's message has several.
+        // Always print a single line, even if the server's message has several.
         for (i, line) in self.message.lines().enumerate() {
             if i > 0 {
                 f.write_str(" ")?;
@@ -139,7 +140,7 @@ impl From<ServerError> for Failure {
         if rejection.code == Code::Unavailable {
             message += "; check --server, or start `roost dev`";
         }
-        // Shorter pauses are for programs.
+        // Sub-second delays only matter to automated retries.
         let delay = rejection.retry_after.map_or(0, |delay| delay.as_secs());
         if delay > 0 {
             let delay = humantime::format_duration(Duration::from_secs(delay));
@@ -157,7 +158,7 @@ impl From<AdminError> for Failure {
             AdminError::Unavailable(rejection) if rejection.code == Code::Unavailable => {
                 Exit::Unavailable
             }
-            // The server is overloaded. The client has tried again until its time-out.
+            // The server is overloaded, and the client has already retried until its timeout.
             AdminError::Unavailable(_) => Exit::TimedOut,
             AdminError::Invalid(_) => Exit::Usage,
             _ => Exit::Internal,
@@ -185,6 +186,6 @@ impl From<CredentialsError> for Failure {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        Self::internal(format!("cannot write the output: {error}"))
+        Self::internal(format!("cannot write output: {error}"))
     }
 }

@@ -1,4 +1,4 @@
-//! `roost group`: groups and their members. `roost send --to GROUP` writes to one.
+//! `roost group`: manages groups and their members. `roost send --to GROUP` sends to a group.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -22,17 +22,17 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Create a group, and print the address for its messages.
+    /// Create a group and print its address.
     Create {
         #[command(flatten)]
         by: IdentityArgs,
-        /// The group's name.
+        /// The group name.
         name: String,
         /// The other members.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         members: Vec<UserId>,
     },
-    /// Show the groups that you belong to.
+    /// List the groups you belong to.
     List {
         #[command(flatten)]
         by: IdentityArgs,
@@ -42,7 +42,7 @@ enum Action {
         #[command(flatten)]
         of: GroupArgs,
     },
-    /// Add members. Administrators of the group may do that.
+    /// Add members (group administrators only).
     Add {
         #[command(flatten)]
         of: GroupArgs,
@@ -56,7 +56,7 @@ enum Action {
         #[arg(value_name = "PHONE", value_parser = parse_user, required = true)]
         members: Vec<UserId>,
     },
-    /// Print a link with which anybody may join a group. It ends the one before.
+    /// Print an invite link that lets anyone join the group. Revokes the previous link.
     Invite {
         #[command(flatten)]
         of: GroupArgs,
@@ -65,25 +65,25 @@ enum Action {
     Join {
         #[command(flatten)]
         by: IdentityArgs,
-        /// The link that `roost group invite` has printed.
+        /// The link printed by `roost group invite`.
         #[arg(value_name = "GROUP/CODE")]
         link: String,
     },
-    /// Give a group another name.
+    /// Rename a group.
     Rename {
         #[command(flatten)]
         of: GroupArgs,
         /// The new name.
         name: String,
     },
-    /// Give a group a picture.
+    /// Set a group's avatar.
     Avatar {
         #[command(flatten)]
         of: GroupArgs,
         /// A PNG or JPEG file of at most 64 KiB.
         file: PathBuf,
     },
-    /// Give a member another role. Owners of the group may do that.
+    /// Change a member's role (group owners only).
     Role {
         #[command(flatten)]
         of: GroupArgs,
@@ -92,23 +92,23 @@ enum Action {
         #[arg(value_enum)]
         role: Role,
     },
-    /// Set who may write to a group.
+    /// Set who can post to a group.
     Writers {
         #[command(flatten)]
         of: GroupArgs,
         #[arg(value_enum)]
         writers: Writers,
     },
-    /// Show which members have received a message that you sent, and which have read it.
+    /// Show which members have received and read a message that you sent.
     Receipts {
         #[command(flatten)]
         of: GroupArgs,
-        /// The number that `roost send` has printed for the message.
+        /// The message's seq, as printed by `roost send`.
         seq: u64,
     },
 }
 
-/// Somebody and a group.
+/// The acting account and the target group.
 #[derive(Debug, clap::Args)]
 struct GroupArgs {
     #[command(flatten)]
@@ -119,11 +119,11 @@ struct GroupArgs {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Role {
-    /// Reads, and writes if all members may.
+    /// Can read, and can post if all members are allowed to.
     Member,
-    /// Also changes the name, and adds and removes members.
+    /// Can also rename the group, and add and remove members.
     Administrator,
-    /// Also gives roles.
+    /// Can also assign roles.
     Owner,
 }
 
@@ -171,12 +171,12 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         Action::Join { by, link } => {
             let (group, code) = link
                 .split_once('/')
-                .ok_or_else(|| Failure::usage("the link is GROUP/CODE"))?;
+                .ok_or_else(|| Failure::usage("expected a link of the form GROUP/CODE"))?;
             let group = server
                 .account_client(&by.who)?
                 .join_group(group, code)
                 .await?;
-            writeln!(out, "you have joined {}", sanitize(&group.name))?;
+            writeln!(out, "joined {}", sanitize(&group.name))?;
             return Ok(Exit::Done);
         }
         Action::Receipts { of, seq } => {

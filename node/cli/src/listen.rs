@@ -1,4 +1,5 @@
-//! `roost listen`: prints the user's queue, one line per entry. Only entries that are printed and flushed are acknowledged.
+//! `roost listen`: prints the user's queue, one line per entry. Entries are acknowledged only after
+//! they have been printed and flushed.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -18,12 +19,12 @@ use crate::exit_code::{Exit, Failure};
 use crate::output;
 use crate::signals::ShutdownSignal;
 
-/// Maximum number of entries that are printed before they are flushed and acknowledged.
+/// Maximum number of entries to print before flushing and acknowledging.
 const BATCH_MAX: usize = 256;
-/// How long to wait for the last acknowledgement and read marks.
+/// Timeout for the final acknowledgement and read marks.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// A window larger than any server grants, so that the server's own maximum applies. Without acknowledgements, no entries beyond
-/// the window arrive.
+/// Window requested with `--no-ack`, where no entries arrive beyond the window. It is larger than
+/// any server grants, so the server's own limit applies.
 const PEEK_ENTRIES_MAX: u32 = 65_536;
 
 #[derive(Debug, clap::Args)]
@@ -33,30 +34,34 @@ the exit code is 4 if fewer messages arrived in time. Messages that another devi
 but do not count. Expired ranges and news about the account are reported on standard error. With --no-ack, only as many
 messages arrive as the server sends without acknowledgement: 1,024 messages or 4 MiB by default.")]
 pub(crate) struct Args {
-    /// The user. DEVICE may be left out if the account has only one device here. A newer listener displaces an older one.
+    /// Your account. DEVICE is optional if only one of the account's devices is on this host. A new
+    /// listener displaces the previous one.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
     receiver: Identity,
-    /// End after this many messages.
+    /// Exit after this many messages.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// End after this time, for the whole run [default: none].
+    /// Exit after this much total time [default: none].
     #[arg(long, value_parser = parse_duration)]
     timeout: Option<Duration>,
-    /// Do not acknowledge. The same messages are sent again the next time.
+    /// Do not acknowledge messages, so they are delivered again next time.
     #[arg(long)]
     no_ack: bool,
-    /// Save the files of messages in this directory. A message is acknowledged when its file is there.
+    /// Save attached files to this directory. A message is acknowledged only after its file is
+    /// saved.
     #[arg(long, value_name = "DIR", conflicts_with = "no_ack")]
     save: Option<PathBuf>,
-    /// Mark what is printed as read.
+    /// Mark printed messages as read.
     #[arg(long, conflicts_with = "no_ack")]
     read: bool,
-    /// Also print the status of messages that this user has sent.
+    /// Also print receipts for messages that this user has sent.
     #[arg(long)]
     receipts: bool,
-    /// One JSON object per entry: seq, id, from, device, kind, body or body_base64, sent_at_ms, `to` if another device of
-    /// this user has sent the message, and `group` if it was sent to one; per receipt: receipt, peer, incarnation, up_to_seq, exactly, lost.
-    /// If an entry has a `place`, that is its number for `roost send --reply` and the like, otherwise its `seq`.
+    /// Print one JSON object per entry (seq, id, from, device, kind, body or body_base64,
+    /// sent_at_ms, `to` if sent by another of this user's devices, and `group` if sent to a group)
+    /// and per receipt (receipt, peer, incarnation, up_to_seq, exactly, lost). For
+    /// `roost send --reply` and similar options, use the entry's `message_ref` if present,
+    /// otherwise its `seq`.
     #[arg(long)]
     json: bool,
 }
@@ -64,11 +69,11 @@ pub(crate) struct Args {
 #[derive(Default)]
 struct PrintState {
     messages: u64,
-    /// All entries up to here are printed and may be acknowledged.
+    /// Cursor up to which all entries have been printed and can be acknowledged.
     up_to: Option<Cursor>,
-    /// The last message of each sender or group in this batch.
+    /// The last message from each sender or group in this batch.
     sources: Vec<(MessageSource, Cursor)>,
-    /// The files of this batch, with their senders.
+    /// The files in this batch, with their senders.
     files: Vec<(String, File)>,
 }
 
@@ -100,7 +105,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 if let Some(directory) = &args.save {
                     tokio::select! {
                         saved = save_files(&args, server, directory, files) => saved?,
-                        // The messages are not acknowledged, and come again.
+                        // The messages are not acknowledged, so they will be redelivered.
                         () = stop.wait() => return Ok(Exit::Done),
                     }
                 }
@@ -128,7 +133,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     match timeout(FLUSH_TIMEOUT, flush).await {
         Ok(flushed) => flushed?,
         Err(_) => {
-            let message = "the printed messages are not acknowledged and will be sent again";
+            let message = "the printed messages were not acknowledged and will be redelivered";
             return Err(Failure::timed_out(
                 message,
                 client.connection_state().as_ref(),
@@ -141,7 +146,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     finish(&args, timed_out, printed.messages, connection_state)
 }
 
-/// Saves files. One that is no longer there is only reported.
+/// Downloads the files. A file that no longer exists is reported and skipped.
 async fn save_files(
     args: &Args,
     server: &ServerArgs,
@@ -156,10 +161,10 @@ async fn save_files(
         });
         match download.await {
             Ok(path) => eprintln!("saved {}", output::sanitize(&path.to_string_lossy())),
-            // The next attempt would get the same answer.
+            // A retry would fail the same way.
             Err(Error::Rejected(rejection)) if !rejection.retryable => {
                 let name = output::sanitize(&file.name);
-                eprintln!("{name} is not saved: {rejection}");
+                eprintln!("failed to save {name}: {rejection}");
             }
             Err(error) => return Err(error.into()),
         }
@@ -187,7 +192,8 @@ fn finish(
     }
 }
 
-/// Prints `first` and the entries that have already arrived, and flushes them. `printed` then says what may be acknowledged.
+/// Prints `first` and any entries that have already arrived, then flushes. Updates `printed` with
+/// the cursor to acknowledge.
 fn print_batch(
     args: &Args,
     entries: &mut Entries,
@@ -207,7 +213,8 @@ fn print_batch(
         next = entries.next().now_or_never().flatten();
     }
     if let Some(incoming) = next {
-        // This entry was already taken out of the stream, so it must be printed, even beyond the bound.
+        // This entry was already taken from the stream, so it must be printed even though the batch
+        // is full.
         printed.print(args, &incoming, &mut out)?;
     }
     out.flush()

@@ -1,7 +1,9 @@
-//! The command line. Each command has a file of its own, which turns the arguments into calls of the client library, of
-//! `roost-local`, or of the node itself, and the outcome into lines and an exit code.
+//! The `roost` command-line interface. Each command has its own module, which translates arguments
+//! into calls to the client library, `roost-local` or the node itself, and the result into output
+//! and an exit code.
 //!
-//! Results go to standard output, everything else to standard error. An error is one line that says what to do.
+//! Results go to standard output, everything else to standard error. Errors are a single,
+//! actionable line.
 
 mod account;
 mod backup;
@@ -42,11 +44,12 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use exit_code::{Exit, Failure};
 
-/// RocksDB uses this allocator too. It reuses the most recently freed memory, which is still cached.
+/// Global allocator, also used by RocksDB. It reuses the most recently freed memory, which is still
+/// in the CPU cache.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// A distributed message router that loses nothing.
+/// A distributed message router that never loses a message.
 #[derive(Debug, Parser)]
 #[command(
     name = "roost",
@@ -64,63 +67,65 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run one node of a cluster; or list, drain and remove the nodes of a running one, which needs the admin token.
+    /// Run a cluster node, or list, drain and remove the nodes of a running cluster (requires the
+    /// admin token).
     Node(node::Args),
-    /// Check whether this host is fit for a node, before the node starts or while it runs.
+    /// Check whether this host is suitable for a node, before or after the node starts.
     Doctor(doctor::Args),
     /// Run a local cluster of real node processes until Ctrl-C.
     Dev(dev::Args),
-    /// Add, list, suspend, export and remove accounts and devices; needs the admin token.
+    /// Add, list, suspend, export and remove accounts and devices (requires the admin token).
     Account(account::Args),
-    /// Sign up with a phone number, and make this a device of its account.
+    /// Sign up with a phone number and register this device.
     Register(register::Args),
     /// Send one message, or one per line of standard input.
     Send(send::Args),
-    /// Receive messages, one line each.
+    /// Receive messages and print one per line.
     Listen(listen::Args),
-    /// Talk to one person.
+    /// Chat interactively with another user.
     Chat(chat::Args),
     /// List, add, rename and remove the devices of your account.
     Device(device::Args),
-    /// List, add and remove your contacts, and decide who sees when you are online.
+    /// List, add and remove contacts, and control who can see when you are online.
     Contact(contact::Args),
-    /// Show or change the name and the picture that other people see.
+    /// Show or change the name and avatar that other users see.
     Profile(contact::ProfileArgs),
-    /// Create groups, show and change them. `roost send --to GROUP` writes to a group.
+    /// Create, show and manage groups. Use `roost send --to GROUP` to message a group.
     Group(group::Args),
-    /// Block a user, or list the blocked users.
+    /// Block a user, or list blocked users.
     Block(block::Args),
-    /// Accept messages of a blocked user again.
+    /// Unblock a user.
     Unblock(block::UnblockArgs),
-    /// Protect your phone number with a code that `roost register` asks for, besides the PIN.
+    /// Protect your phone number with a code that `roost register` requires in addition to the PIN.
     Lock(registration_lock::Args),
     /// Delete your account.
     Unregister(unregister::Args),
-    /// Recover shards that have lost most replicas, and pause moves of replicas; needs the admin token.
+    /// Recover shards that have lost quorum, and pause replica moves (requires the admin token).
     Shard(shard::Args),
-    /// Show nodes, shards and queues; needs the admin token.
+    /// Show nodes, shards and queues (requires the admin token).
     Status(status::Args),
-    /// Watch the running cluster; needs the admin token.
+    /// Monitor the running cluster (requires the admin token).
     Top(top::Args),
-    /// Show where an upgrade stands, or finish it; needs the admin token.
+    /// Show the status of an upgrade, or finish it (requires the admin token).
     Upgrade(upgrade::Args),
-    /// Write an encrypted backup of the running cluster to a repository, which needs the admin
-    /// token; or create, list, verify or prune a repository.
+    /// Write an encrypted backup of the running cluster to a repository (requires the admin token),
+    /// or create, list, verify or prune a repository.
     Backup(backup::Args),
-    /// Write an empty data directory from a backup, as the first node of a new cluster.
+    /// Restore a backup into an empty data directory, as the first node of a new cluster.
     Restore(backup::RestoreArgs),
-    /// List or delete the files that old clusters have left in the bucket for files.
+    /// List or delete files that old clusters left in the media bucket.
     Bucket(bucket::Args),
-    /// Change the admin token.
+    /// Rotate the admin token.
     AdminToken(token::AdminTokenArgs),
-    /// Print a new secret: for `cluster.tokens`, which the nodes of a cluster share, or as the key of backups.
+    /// Generate a secret, for use in `cluster.tokens` (shared by a cluster's nodes) or as a backup
+    /// key.
     Token,
-    /// Print a script that completes `roost` commands in a shell.
+    /// Print a shell completion script for `roost`.
     Completions(completions::Args),
 }
 
 impl Command {
-    /// Whether the command uses nodes' ports for administration, and not those for clients.
+    /// Whether the command connects to the admin ports rather than the client ports.
     fn is_administrative(&self) -> bool {
         match self {
             Self::Account(_) | Self::Shard(_) | Self::Status(_) | Self::Top(_) => true,
@@ -131,7 +136,7 @@ impl Command {
     }
 }
 
-/// Runs the command that the process was started with.
+/// Runs the command given on the command line.
 fn main() -> ExitCode {
     let cli = match parse(std::env::args_os()) {
         Ok(cli) => cli,
@@ -148,7 +153,8 @@ fn main() -> ExitCode {
     })
 }
 
-/// Parses the command line. Commands for administrators use other ports than clients, so they ignore `ROOST_SERVER`.
+/// Parses the command line. Admin commands do not use the client ports, so they ignore
+/// `ROOST_SERVER`.
 fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
     let mut matches = Cli::command().try_get_matches_from(args)?;
     let is_server_explicit = matches.value_source("server") == Some(ValueSource::CommandLine);
@@ -168,7 +174,7 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
         .worker_threads(worker_threads())
         .enable_all()
         .build()
-        .map_err(|error| Failure::internal(format!("cannot start threads: {error}")))?;
+        .map_err(|error| Failure::internal(format!("cannot start the async runtime: {error}")))?;
     let result = runtime.block_on(async {
         match cli.command {
             Command::Node(node::Args {
@@ -203,19 +209,21 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
             Command::Completions(_) => Ok(Exit::Done),
         }
     });
-    // Does not wait for a blocked read of standard input whose line is no longer needed.
+    // Do not wait for a blocked stdin read whose result is no longer needed.
     runtime.shutdown_background();
     result
 }
 
-/// Two workers per processor, at least 4. A worker that waits for the store or for a processor must not delay the heartbeats.
+/// Returns the worker count: two per CPU, at least 4. A worker that is blocked on the store or
+/// waiting for a CPU must not delay heartbeats.
 fn worker_threads() -> usize {
     const WORKERS_MIN: usize = 4;
     std::thread::available_parallelism()
         .map_or(WORKERS_MIN, |cores| WORKERS_MIN.max(2 * cores.get()))
 }
 
-/// Prints help or the version if the user asked for them or gave no command. Everything else is a usage error of one line.
+/// Prints the help or version if requested, or the help if no command was given. Anything else is
+/// printed as a one-line usage error.
 fn report_parse_error(error: &clap::Error) -> ExitCode {
     if error.use_stderr() && error.kind() != ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         eprintln!("roost: {}", Failure::usage(format_usage_error(error)));
@@ -230,7 +238,7 @@ fn report_parse_error(error: &clap::Error) -> ExitCode {
     }
 }
 
-/// The parser's message without the usage text, which is in the help.
+/// Returns clap's error message without the usage text, which `--help` provides.
 fn format_usage_error(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let paragraphs = text.trim_start_matches("error: ").split("\n\n");

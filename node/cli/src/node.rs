@@ -1,4 +1,4 @@
-//! `roost node`: one node of a cluster, in this process.
+//! `roost node`: runs a cluster node in this process.
 
 use std::env;
 use std::io::{self, ErrorKind, Write as _};
@@ -25,18 +25,19 @@ pub(crate) struct Args {
     pub(crate) action: Option<crate::node_admin::Action>,
     #[command(flatten)]
     settings: Settings,
-    /// Print all settings with their values, including the cluster's tokens, and exit.
+    /// Print all settings and their values, including the cluster tokens, and exit.
     #[arg(long)]
     dump_config: bool,
 }
 
-/// Where a node's config comes from.
+/// Sources of a node's configuration.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Settings {
-    /// The node's settings, as TOML.
+    /// The node's configuration file, in TOML.
     #[arg(long, value_name = "FILE", env = "ROOST_CONFIG")]
     config: Option<PathBuf>,
-    /// One setting, for example raft.election_timeout_ms=500. It overrides the file and the environment. May be repeated.
+    /// Set a single setting, such as raft.election_timeout_ms=500. Overrides the file and the
+    /// environment. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 }
@@ -52,7 +53,7 @@ impl Settings {
 }
 
 fn environment() -> impl Iterator<Item = (String, String)> {
-    // Invalid UTF-8 in a variable is replaced, not skipped, so that the config check finds and rejects it.
+    // Replace invalid UTF-8 instead of skipping the variable, so that config validation rejects it.
     env::vars_os().map(|(name, value)| {
         let text = |os: std::ffi::OsString| os.to_string_lossy().into_owned();
         (text(name), text(value))
@@ -69,13 +70,14 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     match node::run(config, crate::version::BUILD_VERSION, Arc::new(load)).await {
         Ok(ExitReason::Stopped) => Ok(Exit::Done),
         Ok(ExitReason::Failed) => Err(Failure::internal(
-            "the node had to stop; its log says why, and what to check before it starts again",
+            "the node stopped after a fatal error; see its log for the cause and what to check before restarting",
         )),
         Err(error) => Err(Failure::new(exit_for_error(&error), format!("{error:#}"))),
     }
 }
 
-/// An address on which the node cannot listen is an error of the config, and so are settings that its cluster does not have.
+/// Maps a startup error to an exit code. An address that cannot be bound and settings that do not
+/// match the cluster are configuration errors.
 fn exit_for_error(error: &anyhow::Error) -> Exit {
     let bind_errors = [ErrorKind::AddrInUse, ErrorKind::AddrNotAvailable];
     let kinds = error.chain().filter_map(|cause| cause.downcast_ref());

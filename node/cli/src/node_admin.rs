@@ -1,4 +1,5 @@
-//! `roost node list`, `drain`, `resume` and `remove`: the administrator's commands for the nodes of a running cluster.
+//! `roost node list`, `drain`, `resume` and `remove`: admin commands for the nodes of a running
+//! cluster.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -13,32 +14,35 @@ use serde_json::json;
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
-/// Interval between two looks at a node that leaves.
+/// Interval between status polls while a node is leaving.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
-    /// Show the nodes: what they are used for, their replicas and leaderships, and the moves that lead to them.
+    /// List the nodes with their state, replica and leader counts, and incoming moves.
     List {
-        /// One JSON object per line: name, id, address, zone, state, ready, replicas, leaders, arriving, obstacle, waits_for.
+        /// Print one JSON object per line: name, id, address, zone, state, ready, replicas,
+        /// leaders, arriving, blocked_reason, waits_for.
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Before maintenance: let other nodes lead the node's shards. The node keeps its replicas and goes on serving its clients.
+    /// Before maintenance: transfer leadership of the node's shards to other nodes. The node keeps
+    /// its replicas and continues to serve its clients.
     Drain(NodeArgs),
-    /// After maintenance: let the node lead shards again. Also keeps a node that was about to leave.
+    /// After maintenance: allow the node to lead shards again. Also cancels a pending removal.
     Resume(NodeArgs),
-    /// Move the node's replicas to other nodes, and remove it from the cluster. The command waits for the end; if it is
-    /// interrupted, the removal goes on.
+    /// Move the node's replicas to other nodes and remove it from the cluster. Waits for
+    /// completion; if the command is interrupted, the removal continues.
     Remove {
         #[command(flatten)]
         node: NodeArgs,
-        /// The node's disk will never return. Its replicas are created again from the others, and the disk is rejected for ever.
+        /// The node's disk is permanently lost. Its replicas are rebuilt from the others, and the
+        /// disk is never admitted again.
         #[arg(long)]
         lost: bool,
-        /// Change nothing, and show what each shard would lose with the disk.
+        /// Show what each shard would lose with this disk, without changing anything.
         #[arg(long, requires = "lost")]
         dry_run: bool,
     },
@@ -46,7 +50,7 @@ pub(crate) enum Action {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct NodeArgs {
-    /// The node's name, or its id if several nodes have the name.
+    /// The node's name, or its id if the name is ambiguous.
     #[arg(value_name = "NAME")]
     name: String,
     #[command(flatten)]
@@ -57,7 +61,9 @@ pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Fai
     match action {
         Action::List { json, admin } => list(json, &admin.admin(server)?).await,
         Action::Drain(node) => set_state(&node, NodeState::Drained, "is drained", server).await,
-        Action::Resume(node) => set_state(&node, NodeState::Serving, "serves again", server).await,
+        Action::Resume(node) => {
+            set_state(&node, NodeState::Serving, "is serving again", server).await
+        }
         Action::Remove {
             node,
             dry_run: true,
@@ -113,7 +119,7 @@ async fn list(as_json: bool, admin: &Admin) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// The nodes as a table, and below it what keeps nodes from leaving.
+/// Formats the nodes as a table, followed by anything that blocks a node from leaving.
 pub(crate) fn format_table(status: &StatusResponse) -> String {
     let header = ["NAME", "STATE", "ZONE", "REPLICAS", "LEADERS", "ARRIVING"].map(str::to_owned);
     let rows = status.nodes.iter().map(|node| {
@@ -168,7 +174,7 @@ pub(crate) fn format_table(status: &StatusResponse) -> String {
     text
 }
 
-/// What shards would lose, one a line.
+/// Formats the data that each shard would lose, one shard per line.
 pub(crate) fn format_losses(losses: &[ShardLoss]) -> String {
     let lines = losses.iter();
     let lines = lines.map(|loss| format!("shard {}: {}\n", ShardId(loss.shard), loss.loss));
@@ -178,11 +184,11 @@ pub(crate) fn format_losses(losses: &[ShardLoss]) -> String {
     }
 }
 
-/// What a node holds, in numbers.
+/// Replica and leader counts of a node.
 struct ReplicaCounts {
     replicas: usize,
     leaders: usize,
-    /// Replicas that are moving to the node or are being replaced there.
+    /// Replicas being moved to the node or replaced on it.
     arriving: usize,
 }
 
@@ -214,14 +220,15 @@ fn state_name(node: &Node) -> &'static str {
     }
 }
 
-/// Removes a node, and waits until the cluster no longer knows it.
+/// Removes a node and waits until it has left the cluster.
 async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Failure> {
     let id = admin.set_node_state(name, state).await?;
     let mut last_progress = String::new();
     loop {
         let status = match admin.status().await {
             Ok(status) => status,
-            // Leaders change meanwhile, and the node that answers may be the one that leaves.
+            // Leaders change during the removal, and the responding node may be the one that is
+            // leaving.
             Err(AdminError::Unavailable(_)) => {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
@@ -232,19 +239,19 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
             break;
         };
         if node.state() != state {
-            let reason = format!("{name} no longer leaves: it was resumed");
+            let reason = format!("removal of {name} was canceled: the node was resumed");
             return Err(Failure::new(Exit::Rejected, reason));
         }
         if state == NodeState::Lost && !node.blocked_reason.is_empty() {
             let blocked_reason = &node.blocked_reason;
             writeln!(
                 std::io::stdout(),
-                "{name} counts as lost, and its disk is rejected from now on; {blocked_reason}"
+                "{name} is marked as lost, and its disk will not be admitted again; {blocked_reason}"
             )?;
             return Ok(Exit::Done);
         }
         let remaining = ReplicaCounts::for_node(&status, node).replicas;
-        let mut progress = format!("{name}: {remaining} replicas left");
+        let mut progress = format!("{name}: {remaining} replicas remaining");
         for reason in [&node.blocked_reason, &node.waits_for] {
             if !reason.is_empty() {
                 progress += &format!("; {reason}");
@@ -257,8 +264,8 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let next_step = match state {
-        NodeState::Lost => "its disk is rejected from now on",
-        _ => "stop it, and delete its data directory",
+        NodeState::Lost => "its disk will not be admitted again",
+        _ => "stop it and delete its data directory",
     };
     writeln!(
         std::io::stdout(),

@@ -1,4 +1,4 @@
-//! The output lines of `send` and `listen`, for people and as JSON. Scripts rely on the JSON fields.
+//! Output of `send` and `listen`, in human-readable and JSON form. Scripts rely on the JSON fields.
 
 use std::io::IsTerminal as _;
 
@@ -12,10 +12,10 @@ use roost_state::shard::DROPPED_SEQ;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// Cells of a progress bar.
+/// Width of a progress bar in cells.
 const BAR_CELLS: u64 = 30;
 
-/// Shows on a terminal how far a file is.
+/// Terminal progress bar for a file transfer.
 pub(crate) struct Progress {
     label: &'static str,
     is_enabled: bool,
@@ -41,27 +41,29 @@ impl Progress {
     }
 }
 
-/// The result of one sent message.
+/// The result of sending one message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct SendOutput {
     pub(crate) id: String,
     pub(crate) to: String,
-    /// `accepted`, `delivered`, `read`, `expired`, `rejected`, or `unknown` when no answer came in time.
+    /// `accepted`, `delivered`, `read`, `expired`, `rejected`, or `unknown` if no response arrived
+    /// in time.
     pub(crate) status: &'static str,
     pub(crate) seq: Option<u64>,
-    /// Why the message has not reached the wanted status: a code of the protocol, or `TIMED_OUT`.
+    /// Reason the message did not reach the requested status: a protocol error code, or
+    /// `TIMED_OUT`.
     pub(crate) code: Option<String>,
     pub(crate) retryable: bool,
 }
 
-/// Why entries of the user's queue are skipped.
+/// Possible reasons why queue entries were skipped.
 const SKIPPED_REASON: &str =
-    "expired, or sent by this device, or received by another device and removed from a full queue";
+    "expired, sent by this device, or received by another device and evicted from a full queue";
 
-/// The status of a message without an answer.
+/// Status of a message that got no response.
 pub(crate) const UNKNOWN: &str = "unknown";
 
-/// The code of a client-side time-out. The protocol has no such code.
+/// Error code for a client-side timeout. Not part of the protocol.
 pub(crate) const TIMED_OUT: &str = "TIMED_OUT";
 
 impl SendOutput {
@@ -70,7 +72,7 @@ impl SendOutput {
             id: response.id.clone(),
             to: response.to.clone(),
             status: status_name(response.status),
-            // A blocked sender is not told.
+            // Do not reveal to senders that they are blocked.
             seq: response
                 .message_ref
                 .map(|message_ref| message_ref.seq)
@@ -113,9 +115,11 @@ impl SendOutput {
     }
 }
 
-/// A message to the user or to a group, or a copy of a message that another device of the user has sent. A copy has a recipient.
+/// Formats a message to the user or a group, or a copy of a message sent by another of the user's
+/// devices. Copies include the recipient.
 ///
-/// The first number is that by which `roost send --reply` and the like name the message. In a group it is the same for all members.
+/// The leading number identifies the message for `roost send --reply` and similar options. In a
+/// group, it is the same for all members.
 pub(crate) fn format_delivery(delivery: &Delivery, as_json: bool) -> String {
     let envelope = &delivery.envelope;
     let seq = envelope
@@ -178,7 +182,7 @@ pub(crate) fn format_delivery(delivery: &Delivery, as_json: bool) -> String {
     fields.to_string()
 }
 
-/// What a message says, for people.
+/// Formats a message body for display.
 pub(crate) fn format_body(envelope: &Envelope) -> String {
     let text = match message_text(envelope) {
         _ if envelope.is_redacted => "(edited or deleted)".to_owned(),
@@ -204,12 +208,12 @@ fn relation_name(relates_to: &Reference) -> &'static str {
     }
 }
 
-/// News about the user's account, as a line for people.
+/// Formats an account notice for display.
 pub(crate) fn format_notice(notice: &Delivery) -> String {
     sanitize(&roost_client::notice_text(&notice.envelope))
 }
 
-/// A receipt as a line. In JSON, the field `receipt` distinguishes it from an entry.
+/// Formats a receipt as one line. In JSON, the `receipt` field distinguishes it from an entry.
 pub(crate) fn format_receipt(receipt: &Receipt, as_json: bool) -> String {
     let pairs = |ranges: &[(u64, u64)]| -> Vec<Value> {
         let ranges = ranges.iter();
@@ -238,16 +242,16 @@ pub(crate) fn format_receipt(receipt: &Receipt, as_json: bool) -> String {
     )
 }
 
-/// A range of entries that this device does not get, as a line for people.
+/// Formats a range of entries that this device will not receive.
 pub(crate) fn format_skipped(first: u64, end: Cursor) -> String {
     if end.seq - first < LOST_RANGE_MIN {
         format_range(SKIPPED_REASON, first, end)
     } else {
-        "the server has lost some data, and messages may be missing".to_owned()
+        "the server lost data; some messages may be missing".to_owned()
     }
 }
 
-/// A range of the user's queue without messages, as a line for people.
+/// Formats a range of the user's queue that contains no messages.
 pub(crate) fn format_range(label: &str, first: u64, end: Cursor) -> String {
     match end.seq {
         last if last == first => format!("{label}: {first}"),
@@ -271,7 +275,8 @@ pub(crate) fn to_json(value: &impl Serialize) -> String {
         .unwrap_or_else(|error| json!({ "error": error.to_string() }).to_string())
 }
 
-/// Replaces control characters: text of other users must not control the terminal or look like another line.
+/// Replaces control characters, so that text from other users cannot control the terminal or forge
+/// another line.
 pub(crate) fn sanitize(text: &str) -> String {
     text.chars()
         .map(|c| match c {
@@ -282,7 +287,7 @@ pub(crate) fn sanitize(text: &str) -> String {
         .collect()
 }
 
-/// A time in milliseconds since the Unix epoch, for people.
+/// Formats a timestamp in milliseconds since the Unix epoch as RFC 3339.
 pub(crate) fn format_time(time_ms: u64) -> String {
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(time_ms);
     humantime::format_rfc3339_seconds(time).to_string()

@@ -1,4 +1,4 @@
-//! `roost register`: signs up with a phone number, or changes the number of an account.
+//! `roost register`: signs up with a phone number, or changes an account's number.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -15,7 +15,8 @@ use crate::exit_code::{Exit, Failure};
 use crate::registration_lock;
 use crate::stdin::Prompter;
 
-/// How long a connected device waits for messages of its old number before it has none. A server sends them at once.
+/// Time to wait after connecting before concluding that the old number has no queued messages. The
+/// server sends them immediately.
 const EMPTY_QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
@@ -28,13 +29,13 @@ With --from you change your number: your contacts, your profile and your blocked
 deleted. Your contacts see the new number as a new person, so tell them. Messages to the old number are rejected from then on. If the command is
 interrupted, run it again to finish it.")]
 pub(crate) struct Args {
-    /// Your phone number with country code, like +4915112345678 or "+49 (151) 123-45678".
+    /// Your phone number with country code, such as +4915112345678 or "+49 (151) 123-45678".
     #[arg(value_name = "PHONE", value_parser = parse_user)]
     phone: UserId,
     /// A name for this device.
     #[arg(long, value_name = "NAME", value_parser = parse_device)]
     device: String,
-    /// The code of the registration lock, if the number has one [default: the command asks for it].
+    /// The registration lock code, if the number has one [default: prompt for it].
     #[arg(
         long,
         value_name = "CODE",
@@ -42,10 +43,11 @@ pub(crate) struct Args {
         hide_default_value = true
     )]
     lock: String,
-    /// Your old phone number, whose account this one replaces.
+    /// Your old phone number, whose account is replaced by the new one.
     #[arg(long, value_name = "PHONE[/DEVICE]")]
     from: Option<Identity>,
-    /// Delete the old account even if messages wait there for this device. Their senders see them as expired.
+    /// Delete the old account even if it has messages queued for this device. Their senders see
+    /// them as expired.
     #[arg(long, requires = "from")]
     force: bool,
 }
@@ -67,7 +69,7 @@ async fn sign_up(
     prompter: &mut Prompter,
 ) -> Result<Credentials, Failure> {
     let accounts = server.accounts()?;
-    // If the device has credentials already, this fails before a text message is sent.
+    // Fail before an SMS is sent if the device already has credentials.
     NewDevice::begin(dir, args.phone.as_str(), &args.device)?;
     let sent = accounts.request_pin(args.phone.as_str()).await?;
     let new_device = NewDevice::begin(dir, &sent.user, &args.device)?;
@@ -80,12 +82,12 @@ async fn sign_up(
         };
         match &error {
             Error::Rejected(rejection) if rejection.code == Code::WrongPin => {
-                let next = prompt_for_pin(prompter, "This PIN is wrong. PIN").await;
-                // At the end of the input, the wrong PIN is the reason.
+                let next = prompt_for_pin(prompter, "Incorrect PIN. Try again").await;
+                // If the input has ended, report the wrong PIN as the error.
                 pin = next.map_err(|_| error)?;
             }
             Error::Rejected(rejection) if rejection.code == Code::Locked && lock.is_empty() => {
-                let next = prompter.prompt("Code of the registration lock").await;
+                let next = prompter.prompt("Registration lock code").await;
                 lock = next.map_err(|_| error)?;
             }
             _ => return Err(error.into()),
@@ -93,7 +95,7 @@ async fn sign_up(
     }
 }
 
-/// People copy a PIN with the spaces and dashes of the text message.
+/// Prompts for a PIN, stripping any spaces and dashes copied from the SMS.
 async fn prompt_for_pin(prompter: &mut Prompter, prompt: &str) -> Result<String, Failure> {
     let response = prompter.prompt(prompt).await?;
     Ok(response.replace([' ', '-'], ""))
@@ -120,7 +122,8 @@ fn print_next_steps(
     Ok(())
 }
 
-/// Every step can be repeated, and the old account is deleted last. So an interrupted change can be finished.
+/// Moves the account to a new number. Every step is idempotent and the old account is deleted last,
+/// so an interrupted change can be resumed.
 async fn change_number(
     args: &Args,
     old: &Identity,
@@ -129,12 +132,12 @@ async fn change_number(
 ) -> Result<Exit, Failure> {
     let new = &args.phone;
     if old.user == *new {
-        return Err(Failure::usage("the old and the new number are the same"));
+        return Err(Failure::usage("the old and new numbers are the same"));
     }
     let old_account = server.account_client(old)?;
     let is_registered = Credentials::path(dir, new.as_str(), &args.device)?.exists();
     let blocked = match old_account.list_blocked().await {
-        // An earlier run has deleted the old account, and was interrupted then.
+        // A previous run was interrupted after deleting the old account.
         Err(Error::Unauthenticated(_)) if is_registered => {
             Credentials::remove_all(dir, old.user.as_str())?;
             let credentials = Credentials::load(dir, new.as_str(), Some(&args.device))?;
@@ -145,7 +148,7 @@ async fn change_number(
     };
     if !args.force && has_queued_messages(old, server).await? {
         let message = format!(
-            "messages wait for {} on this device: receive them with `roost listen` first, or use --force",
+            "{} has messages queued for this device: receive them with `roost listen` first, or use --force",
             old.user
         );
         return Err(Failure::new(Exit::Rejected, message));
@@ -178,13 +181,13 @@ async fn change_number(
     print_next_steps(&credentials, dir, server)?;
     writeln!(
         std::io::stdout(),
-        "{} is deleted, and messages to it are rejected. Your contacts see {new} as a new person: tell them.",
+        "{} has been deleted, and messages to it will be rejected. Your contacts see {new} as a new user, so let them know.",
         old.user
     )?;
     Ok(Exit::Done)
 }
 
-/// Whether undelivered messages wait for the device. Notices do not count.
+/// Whether the device has undelivered messages. Notices do not count.
 async fn has_queued_messages(identity: &Identity, server: &ServerArgs) -> Result<bool, Failure> {
     let client = Client::connect(server.client(identity)?.attach(AttachOptions::default()))?;
     let mut entries = client.entries();

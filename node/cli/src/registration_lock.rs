@@ -1,4 +1,4 @@
-//! `roost lock`: sets or removes the registration lock of an account.
+//! `roost lock`: sets or removes an account's registration lock.
 
 use std::io::Write as _;
 
@@ -15,7 +15,7 @@ besides the PIN, so a stolen SIM card is not enough. The first lock of an accoun
 who has set it cannot keep you out. If you forget the code: the lock does not count while none of your devices has been connected
 for 7 days.")]
 pub(crate) struct Args {
-    /// Your account. DEVICE may be left out if the account has only one device here.
+    /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
     by: Identity,
     /// Remove the lock.
@@ -31,27 +31,25 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let current = prompt_for_current_code(&account, &mut prompter).await?;
     if args.remove {
         account.set_registration_lock("", &current).await?;
-        writeln!(out, "{user} has no registration lock any more")?;
+        writeln!(out, "removed the registration lock for {user}")?;
         return Ok(Exit::Done);
     }
     let code = prompter.prompt("New code, 6 to 64 characters").await?;
     account.set_registration_lock(&code, &current).await?;
     writeln!(
         out,
-        "{user} has a registration lock; a first one counts after 7 days"
+        "set the registration lock for {user}; an account's first lock takes effect after 7 days"
     )?;
     Ok(Exit::Done)
 }
 
-/// Asks for the code of the account's registration lock. Empty if there is none.
+/// Prompts for the account's registration lock code. Returns an empty string if there is no lock.
 pub(crate) async fn prompt_for_current_code(
     account: &AccountClient,
     prompter: &mut Prompter,
 ) -> Result<String, Failure> {
     if account.list_devices().await?.has_registration_lock {
-        prompter
-            .prompt("Current code of the registration lock")
-            .await
+        prompter.prompt("Current registration lock code").await
     } else {
         Ok(String::new())
     }

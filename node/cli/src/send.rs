@@ -1,8 +1,9 @@
-//! `roost send`: sends one message, or one per line of standard input, pipelined. Results are printed in the order of the input.
+//! `roost send`: sends one message, or one per line of standard input, pipelined. Results are
+//! printed in input order.
 //!
-//! The number of messages in progress is bounded, so memory is bounded for any input; a further line waits. A rejected line does
-//! not stop the rest. Messages that the server tells to wait do not time out while others are answered. After the first message that
-//! times out, no more lines are read.
+//! The number of in-flight messages is limited, so memory is bounded for any input; further lines
+//! wait. A rejected line does not stop the rest. Throttled messages do not time out as long as
+//! others get responses. After the first timeout, no more lines are read.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -30,10 +31,11 @@ use crate::output::{Progress, SendOutput, TIMED_OUT, UNKNOWN};
 use crate::stdin;
 use crate::stdin::Line;
 
-/// How long to wait for the reason when a message has no answer. A server gives up on a shard without a majority after the same
-/// time as the default `--timeout`, so its reason may come a little later.
+/// Extra time to wait for the cause after a message gets no response. A server gives up on a shard
+/// without quorum after the same time as the default `--timeout`, so its error may arrive slightly
+/// later.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of messages that were handed to the client and whose result is not printed yet.
+/// Maximum number of messages submitted to the client whose result has not been printed yet.
 const IN_PROGRESS_MAX: usize = 1024;
 
 #[derive(Debug, clap::Args)]
@@ -42,26 +44,29 @@ Without TEXT, each line of standard input is one message: all bytes before the n
 line that is not UTF-8 is sent as data. An empty line is an empty message. After the first time-out, no more lines are
 read.")]
 pub(crate) struct Args {
-    /// The sender. DEVICE may be left out if the account has only one device here.
+    /// The sender. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
     sender: Identity,
     /// The recipient.
     #[arg(long, value_name = "PHONE", value_parser = parse_user)]
     to: UserId,
-    /// The message. Without it, each line of standard input is one message.
+    /// The message. If omitted, each line of standard input is sent as a message.
     #[arg(value_name = "TEXT")]
     text: Option<String>,
-    /// Send this file, with TEXT beside it. It is stored on a majority of its nodes before the message is sent.
+    /// Send this file, with TEXT as its caption. The file is stored on a majority of its nodes
+    /// before the message is sent.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["edit", "delete", "react"])]
     file: Option<PathBuf>,
-    /// The message's id, 1 to 64 bytes. A message sent again under the same id is delivered only once and gets the same answer,
-    /// for as long as the cluster remembers ids (7 days). Lines of standard input get ID-1, ID-2 and so on.
+    /// Message id, 1 to 64 bytes. A message resent with the same id is delivered only once and gets
+    /// the same response, within the cluster's deduplication window (7 days). Lines from standard
+    /// input get ID-1, ID-2 and so on.
     #[arg(long, value_name = "ID")]
     id: Option<String>,
-    /// Time to live, for example 30d [default: the server's].
+    /// Time to live, such as 30d [default: the server's].
     #[arg(long, value_parser = parse_duration)]
     ttl: Option<Duration>,
-    /// Wake the recipient's devices at once, also if they were woken before. For calls, with a short `--ttl`.
+    /// Send a push notification to the recipient's devices immediately, even if they were already
+    /// notified. Intended for calls, with a short `--ttl`.
     #[arg(long)]
     urgent: bool,
     #[command(flatten)]
@@ -69,28 +74,30 @@ pub(crate) struct Args {
     /// The status to wait for.
     #[arg(long, value_enum, default_value_t = Until::Accepted)]
     until: Until,
-    /// Give up when no message was answered for this long.
+    /// Give up after this long without a response to any message.
     #[arg(long, value_parser = parse_duration, default_value = "10s")]
     timeout: Duration,
-    /// One JSON object per message: id, to, status, seq, code, retryable.
+    /// Print one JSON object per message: id, to, status, seq, code, retryable.
     #[arg(long)]
     json: bool,
 }
 
-/// The earlier message that this one is about, by its seq: the one that `roost send` or `roost listen` has printed.
+/// The earlier message that this one refers to, identified by the seq that `roost send` or
+/// `roost listen` printed.
 #[derive(Debug, clap::Args)]
 #[group(multiple = false)]
 struct RelationArgs {
-    /// Answer the message with this seq.
+    /// Reply to the message with this seq.
     #[arg(long, value_name = "SEQ")]
     reply: Option<u64>,
-    /// React to the message with this seq. TEXT is an emoji; an empty one takes the reaction back.
+    /// React to the message with this seq. TEXT is an emoji; empty TEXT removes the reaction.
     #[arg(long, value_name = "SEQ")]
     react: Option<u64>,
     /// Replace the text of your own message with this seq.
     #[arg(long, value_name = "SEQ")]
     edit: Option<u64>,
-    /// Delete your own message with this seq for everybody. Administrators of a group can delete every message.
+    /// Delete your own message with this seq for everyone. Group administrators can delete any
+    /// message.
     #[arg(long, value_name = "SEQ", conflicts_with = "text")]
     delete: Option<u64>,
 }
@@ -112,7 +119,7 @@ impl RelationArgs {
             }),
             ..Reference::default()
         };
-        // In a group, the place says whose message it is.
+        // In a group, the message ref identifies the author.
         let author = if reference.redacts() { from } else { to };
         if !UserId::is_group(author.as_str()) {
             reference.author = author.to_string();
@@ -128,7 +135,7 @@ enum Until {
     Accepted,
     /// Acknowledged by one of the recipient's devices.
     Delivered,
-    /// Marked read by the recipient.
+    /// Marked as read by the recipient.
     Read,
 }
 
@@ -151,21 +158,22 @@ enum Completion {
     Reached,
     Rejected,
     TimedOut(Option<ConnectionState>),
-    /// The session has ended, so no more messages can be sent.
+    /// The session is closed, so no more messages can be sent.
     SessionClosed(Error),
 }
 
-/// How long to wait for a message that was read: as long as others are answered, and then for `--timeout`.
+/// Timeout for a message read from the input. It expires only after `--timeout` has passed without
+/// a response to any message.
 #[derive(Clone, Copy)]
 struct IdleTimeout<'a> {
     read_at: Instant,
-    /// When any message was answered last.
+    /// Time of the most recent response to any message.
     last_response_at: &'a Mutex<Instant>,
     timeout: Duration,
 }
 
 impl IdleTimeout<'_> {
-    /// `None` if the time is over.
+    /// Awaits `future`. Returns `None` on timeout.
     async fn wait<F: Future>(&self, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         loop {
@@ -178,7 +186,8 @@ impl IdleTimeout<'_> {
         }
     }
 
-    /// As [`Patience::wait`], for an answer to the message.
+    /// Like [`IdleTimeout::wait`], but also records the result as a response, which extends the
+    /// other messages' deadlines.
     async fn wait_for_response<F: Future>(&self, future: F) -> Option<F::Output> {
         let response = self.wait(future).await?;
         *self.last_response_at.lock() = Instant::now();
@@ -194,14 +203,14 @@ impl IdleTimeout<'_> {
 struct Tally {
     printed: usize,
     rejected: usize,
-    /// The code of the first rejection.
+    /// Error code of the first rejection.
     first_rejection: Option<String>,
     timed_out: usize,
-    /// How many of them got no answer at all. They may have arrived.
+    /// Number of timed-out messages that got no response at all. They may still have been accepted.
     no_response: usize,
     connection_state: Option<ConnectionState>,
     fatal_error: Option<Failure>,
-    /// Whether there were lines that were not read after a time-out.
+    /// Whether input lines were left unread after a timeout.
     truncated: bool,
 }
 
@@ -211,7 +220,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             .map_err(|error| Failure::usage(format!("--id: {error}")))?;
     }
     let mut options = server.client(&args.sender)?;
-    // A watching session sees receipts. It displaces no listener and takes nothing from the queue.
+    // A watching session receives receipts without displacing a listener or consuming the queue.
     options.watch = args.until != Until::Accepted;
     // All messages belong to one conversation.
     options.pending_max = IN_PROGRESS_MAX;
@@ -230,7 +239,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     tally.finish(&args)
 }
 
-/// The lines to send: only the text, if there is one, else standard input. A deletion has no text.
+/// Returns the lines to send: the TEXT argument if given, otherwise standard input. A deletion has
+/// no text.
 fn input_lines(args: &Args) -> mpsc::Receiver<std::io::Result<Line>> {
     let no_text = args.about.delete.map(|_| String::new());
     let Some(text) = args.text.clone().or(no_text) else {
@@ -239,15 +249,15 @@ fn input_lines(args: &Args) -> mpsc::Receiver<std::io::Result<Line>> {
     single_message(text.into_bytes())
 }
 
-/// A single message.
+/// Returns a channel that yields a single message.
 fn single_message(body: Vec<u8>) -> mpsc::Receiver<std::io::Result<Line>> {
     let (sender, lines) = mpsc::channel(1);
-    // The channel has room for one line.
+    // Cannot fail: the channel has capacity for one line.
     let _ = sender.try_send(Ok(Line::Complete(body)));
     lines
 }
 
-/// Uploads the file, and returns the body of the message about it.
+/// Uploads the file and returns the body of the message that references it.
 async fn upload(args: &Args, server: &ServerArgs, path: &Path) -> Result<Vec<u8>, Failure> {
     let account = server.account_client(&args.sender)?;
     let progress = Progress::new("uploaded");
@@ -296,7 +306,8 @@ async fn pipeline(
                     in_progress.push_back(submit(client, args, idle_timeout, line, number).await);
                 }
             },
-            // Without this branch, the command would notice the end of the session only at the next line, perhaps hours later.
+            // Without this branch, a closed session would go unnoticed until the next line,
+            // possibly hours later.
             error = client.ended(), if in_progress.is_empty() => {
                 tally.fatal_error = Some(error.into());
                 reading = false;
@@ -306,7 +317,8 @@ async fn pipeline(
     Ok(tally)
 }
 
-/// Hands the message to the client before it returns, which keeps the order of the lines. The returned future is the outcome.
+/// Submits the message to the client before returning, which preserves line order. The returned
+/// future resolves to the outcome.
 async fn submit<'a>(
     client: &'a Client,
     args: &'a Args,
@@ -376,7 +388,7 @@ async fn await_outcome(
             let sent = SendOutput::from_response(&response);
             Outcome { sent, completion }
         }
-        // The message was accepted, but the server no longer knows its later status.
+        // The message was accepted, but the server no longer has its delivery status.
         Some(Err(Error::Rejected(rejection))) => Outcome {
             sent: SendOutput {
                 code: Some(rejection.code.as_str_name().to_owned()),
@@ -431,7 +443,7 @@ fn print(outcome: &Outcome, args: &Args) -> std::io::Result<()> {
 }
 
 impl Tally {
-    /// Whether to read more lines.
+    /// Records an outcome and returns whether to keep reading lines.
     fn record(&mut self, outcome: Outcome) -> bool {
         self.printed += 1;
         match outcome.completion {
@@ -458,7 +470,8 @@ impl Tally {
         }
     }
 
-    /// A session that has ended outweighs time-outs, and time-outs outweigh rejections.
+    /// Returns the command's result. A closed session takes precedence over timeouts, and timeouts
+    /// over rejections.
     fn finish(self, args: &Args) -> Result<Exit, Failure> {
         if let Some(failure) = self.fatal_error {
             return Err(failure);
@@ -489,7 +502,7 @@ impl Tally {
         }
         if self.rejected > 0 {
             let message = format!(
-                "{} of {} messages rejected or expired, the first with {}; docs/PROTOCOL.md says what to do about each code",
+                "{} of {} messages were rejected or expired, the first with {}; see docs/PROTOCOL.md for how to handle each code",
                 self.rejected,
                 self.printed,
                 self.first_rejection.unwrap_or_default()
@@ -506,8 +519,9 @@ mod tests {
 
     use super::*;
 
-    /// Regression: a pipeline beyond the rate limit reported hundreds of messages as not accepted, and nearly all of them had arrived.
-    /// Method: of three messages one is answered every 8 s, and a fourth never.
+    /// Regression test: a rate-limited pipeline reported hundreds of messages as not accepted,
+    /// although nearly all had arrived. Three messages get responses 8 s apart, and a fourth never
+    /// does.
     #[tokio::test(start_paused = true)]
     async fn responses_to_other_messages_extend_the_timeout() {
         let last_response_at = Mutex::new(Instant::now());

@@ -1,4 +1,4 @@
-//! The commands of `roost account` for services: their tokens and their webhook.
+//! `roost account` subcommands for service accounts: tokens and webhooks.
 
 use std::io::Write as _;
 
@@ -16,35 +16,36 @@ use crate::output::sanitize;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
-    /// Print a new token with which a program calls the HTTP API as this service. The service is created if it does not exist.
+    /// Create and print a token for calling the HTTP API as this service account. The account is
+    /// created if it does not exist.
     Token {
         #[command(flatten)]
         token: TokenArgs,
-        /// What the token allows, separated by commas.
+        /// Comma-separated list of scopes to grant.
         #[arg(long, value_delimiter = ',', default_value = "send")]
         scopes: Vec<TokenScope>,
     },
-    /// Withdraw a token of a service, on all nodes at once.
+    /// Revoke a service account's token on all nodes at once.
     Revoke(TokenArgs),
-    /// Bring the messages to a service to a program, and print the new secret that signs the calls. The service is created if it does not
-    /// exist.
+    /// Deliver a service account's messages to a webhook, and print the new signing secret. The
+    /// account is created if it does not exist.
     Webhook {
         #[command(flatten)]
         service: ServiceArgs,
-        /// Where the program is called.
+        /// The webhook URL.
         #[arg(required_unless_present = "off")]
         url: Option<String>,
-        /// End the calls. Messages then wait in the service's queue.
+        /// Disable the webhook. Messages then wait in the service account's queue.
         #[arg(long, conflicts_with = "url")]
         off: bool,
     },
-    /// Show the names and scopes of a service's tokens, and its webhook.
+    /// Show a service account's token names, scopes and webhook.
     Service(ServiceArgs),
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ServiceArgs {
-    /// The service's name, such as billing.
+    /// The service account name, such as billing.
     #[arg(value_name = "SERVICE", value_parser = parse_user)]
     user: UserId,
     #[command(flatten)]
@@ -55,18 +56,18 @@ pub(crate) struct ServiceArgs {
 pub(crate) struct TokenArgs {
     #[command(flatten)]
     service: ServiceArgs,
-    /// The token's name. A new token replaces the one with the same name.
+    /// The token name. A new token replaces any existing token with the same name.
     #[arg(long, value_parser = parse_device, default_value = "default")]
     name: String,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum TokenScope {
-    /// Send messages as this service, and read their ticks.
+    /// Send messages as this service account and read their delivery status.
     Send,
-    /// Make and suspend the app's users.
+    /// Create and suspend the app's users.
     Users,
-    /// Make and change the app's groups.
+    /// Create and modify the app's groups.
     Groups,
 }
 
@@ -102,7 +103,7 @@ impl ServiceArgs {
     }
 }
 
-/// Returns the token. The cluster gets only its hash.
+/// Creates a token and returns it. Only its hash is sent to the cluster.
 async fn create_token(
     args: TokenArgs,
     scopes: &[TokenScope],
@@ -123,7 +124,8 @@ async fn create_token(
     Ok(token)
 }
 
-/// A mistyped name is an error, because the token that was meant would stay valid.
+/// Revokes a token. An unknown name is an error, because a typo would leave the intended token
+/// valid.
 async fn revoke(
     TokenArgs { service, name }: TokenArgs,
     server: &ServerArgs,
@@ -135,7 +137,7 @@ async fn revoke(
         .unwrap_or_default();
     if existing.tokens.iter().all(|token| token.name != name) {
         let message = format!(
-            "{0} has no token {name}; `roost account service {0}` shows its tokens",
+            "{0} has no token {name}; list its tokens with `roost account service {0}`",
             service.user
         );
         return Err(Failure::new(Exit::Rejected, message));
@@ -143,7 +145,7 @@ async fn revoke(
     service
         .change(Some(Change::Revoke(name.clone())), server)
         .await?;
-    Ok(format!("the token {name} of {} is withdrawn", service.user))
+    Ok(format!("revoked token {name} of {}", service.user))
 }
 
 fn format_service(response: ChangeServiceResponse) -> String {

@@ -1,4 +1,4 @@
-//! `roost shard`: what administrators do with shards.
+//! `roost shard`: admin commands for shards.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -11,10 +11,9 @@ use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse, Shard};
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
-const ROLLBACK_WARNING: &str = "warning: a recovered shard forgets its last changes. Devices that were removed, and accounts that \
-                      were erased or suspended, may be back: repeat the last commands in admin.log of every node";
+const ROLLBACK_WARNING: &str = "warning: a recovered shard loses its most recent changes. Removed devices and erased or suspended accounts may be back: rerun the most recent commands from each node's admin.log";
 
-/// Pause between two questions whether a shard's data is copied.
+/// Interval between polls while a shard's data is being copied.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
@@ -25,14 +24,14 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// After the loss of most of its replicas: let a shard continue with the data of one node. Messages that only other nodes
-    /// had are lost.
+    /// Recover a shard that has lost most of its replicas, using the data on one node. Messages
+    /// stored only on other nodes are lost.
     Recover {
-        /// The shard's number; "meta" for the shard that holds what the cluster knows of itself; or "all" for every shard
+        /// The shard number, "meta" for the cluster metadata shard, or "all" for every shard
         /// without a leader.
         #[arg(value_name = "SHARD", value_parser = ShardSelector::parse)]
         shard: ShardSelector,
-        /// The node whose data is kept. Without it, each shard keeps the newest data that is left.
+        /// The node whose data to keep. By default, each shard keeps the newest surviving data.
         #[arg(
             long,
             value_name = "NODE",
@@ -40,28 +39,30 @@ enum Action {
             hide_default_value = true
         )]
         from: String,
-        /// The nodes whose disks are lost for good. They can never return. Make sure that they do not run: if they still serve
-        /// behind a broken network, you get two clusters.
+        /// Nodes whose disks are permanently lost. They can never rejoin. Make sure that they are
+        /// stopped: if they are still serving behind a network partition, you will end up with two
+        /// clusters.
         #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
         lost: Vec<String>,
-        /// Change nothing, and show what each shard would lose.
+        /// Show what each shard would lose, without changing anything.
         #[arg(long)]
         dry_run: bool,
-        /// Confirms that messages may be lost.
+        /// Confirm that messages may be lost.
         #[arg(long)]
         accept_data_loss: bool,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Start no new moves of replicas between nodes. Moves under way end, and damaged replicas are still replaced.
+    /// Stop starting new replica moves. Moves in progress complete, and corrupt replicas are still
+    /// replaced.
     PauseMoves(AdminArgs),
-    /// Let moves of replicas start again.
+    /// Resume replica moves.
     ResumeMoves(AdminArgs),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ShardSelector {
-    /// Every shard without a leader, or without a reachable majority.
+    /// Every shard without a leader or a reachable majority.
     All,
     One(ShardId),
 }
@@ -73,7 +74,7 @@ impl ShardSelector {
             "meta" => Ok(Self::One(ShardId::META)),
             number => match number.parse() {
                 Ok(number) => Ok(Self::One(ShardId(number))),
-                Err(_) => Err("a shard is a number, meta or all".to_owned()),
+                Err(_) => Err("expected a shard number, meta or all".to_owned()),
             },
         }
     }
@@ -86,8 +87,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             dry_run: false,
             ..
         } => {
-            let message = "messages that only other nodes have will be lost: confirm it with --accept-data-loss, or see what is lost with \
-                       --dry-run";
+            let message = "messages stored only on other nodes will be lost: confirm with --accept-data-loss, or preview the loss with --dry-run";
             return Err(Failure::usage(message));
         }
         Action::Recover {
@@ -108,11 +108,11 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         }
         Action::PauseMoves(admin) => {
             admin.admin(server)?.pause_moves(true).await?;
-            "no new moves start; see `roost shard resume-moves`"
+            "replica moves are paused; see `roost shard resume-moves`"
         }
         Action::ResumeMoves(admin) => {
             admin.admin(server)?.pause_moves(false).await?;
-            "moves start again"
+            "replica moves resumed"
         }
     };
     writeln!(std::io::stdout(), "{outcome}")?;
@@ -136,7 +136,7 @@ async fn recover(
             let status = admin.status().await?;
             let down = status.shards.iter().filter(|shard| is_down(shard));
             let mut shards: Vec<ShardId> = down.map(|shard| ShardId(shard.id)).collect();
-            // The meta shard records the others' recoveries.
+            // Recover the meta shard first, because it records the other shards' recoveries.
             shards.sort_by_key(|shard| *shard != ShardId::META);
             shards
         }
@@ -164,8 +164,8 @@ async fn recover(
     }
 }
 
-/// Returns whether a shard cannot commit. A former leader that has just restarted reports itself as
-/// the leader for a moment, even if all other replicas are gone.
+/// Returns whether a shard is unable to commit. A former leader that has just restarted briefly
+/// reports itself as leader, even if all other replicas are gone.
 fn is_down(shard: &Shard) -> bool {
     let unreachable = shard
         .replicas
@@ -174,7 +174,7 @@ fn is_down(shard: &Shard) -> bool {
     shard.leader.is_empty() || 2 * unreachable.count() >= shard.replicas.len()
 }
 
-/// Waits until the shard's data is copied.
+/// Recovers one shard and waits until its data has been copied.
 async fn recover_one(
     shard: ShardId,
     request: &RecoverShardRequest,
@@ -195,7 +195,10 @@ async fn recover_one(
 
 fn format_recovery(shard: ShardId, response: &RecoverShardResponse) -> String {
     match response.loss.as_str() {
-        "" => format!("shard {shard} continues with the data of {}", response.node),
+        "" => format!(
+            "shard {shard} continues with the data from {}",
+            response.node
+        ),
         loss => format!("shard {shard}: {loss}"),
     }
 }

@@ -1,10 +1,11 @@
-//! Ctrl-C and SIGTERM, as one event.
+//! Combines Ctrl-C and SIGTERM into a single shutdown event.
 
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Listens as soon as it is made. A signal between two waits is not lost.
+/// Shutdown signal listener. It is active from creation, so a signal that arrives between two waits
+/// is not lost.
 #[derive(Debug)]
 pub(crate) struct ShutdownSignal {
     interrupt: Signal,

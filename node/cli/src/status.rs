@@ -1,4 +1,4 @@
-//! `roost status`: the cluster as one of its nodes sees it.
+//! `roost status`: the cluster state as seen by one node.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -11,18 +11,20 @@ use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 use crate::output::format_time;
 
-/// Shard time that is ahead by less than this is not shown: clocks differ by as much.
+/// Shard time that is ahead by less than this is not shown, because that is within normal clock
+/// skew.
 const TIME_AHEAD_THRESHOLD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
-    /// One JSON object: cluster_id, epoch, nodes[] (id, name, address, ready, version), shards[] (id, leader, term,
-    /// time_ahead_ms, replicas[] with node, role, lag_entries and, while it takes a snapshot, snapshot_bytes), queues
-    /// (entries, bytes, oldest_ms), moves[] of replicas (shard, node, reason), moves_paused, recoveries[] of shards that had
-    /// lost their majority (shard, node, at_ms), active_level, and backup_ms (the time of the last backup, or 0). The shard with id
-    /// 4294967295 holds what the cluster knows of itself.
+    /// Print one JSON object: cluster_id, epoch, nodes[] (id, name, address, ready, version),
+    /// shards[] (id, leader, term, time_ahead_ms, replicas[] with node, role, lag_entries and,
+    /// while receiving a snapshot, snapshot_bytes), queues (entries, bytes, oldest_ms), moves[] of
+    /// replicas (shard, node, reason), moves_paused, recoveries[] of shards that lost quorum
+    /// (shard, node, at_ms), active_level, and backup_ms (time of the last backup, or 0). Shard
+    /// 4294967295 holds the cluster metadata.
     #[arg(long)]
     json: bool,
 }
@@ -41,7 +43,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     Ok(Exit::Done)
 }
 
-/// Scripts rely on these fields.
+/// Converts the status to JSON. Scripts rely on these fields.
 pub(crate) fn to_json(status: &StatusResponse) -> Value {
     let nodes: Vec<Value> = status
         .nodes
@@ -134,7 +136,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         for replica in &shard.replicas {
             text += &format!(" | {} {}", label(&replica.node), replica.role);
             if let Some(bytes) = replica.snapshot_bytes {
-                text += &format!(" takes a snapshot, {bytes} bytes so far,");
+                text += &format!(" receiving a snapshot, {bytes} bytes so far,");
             }
             if replica.lag_entries > 0 {
                 text += &format!(" {} behind", replica.lag_entries);
@@ -159,7 +161,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
     }
     if let Some(last) = status.restores.last() {
         let (timestamp, backup_time) = (format_time(last.restored_ms), format_time(last.backup_ms));
-        text += &format!("restored at {timestamp} from the backup of {backup_time}\n");
+        text += &format!("restored at {timestamp} from the backup taken at {backup_time}\n");
     }
     if status.backup_ms > 0 {
         text += &format!("last backup {}\n", format_time(status.backup_ms));
@@ -174,7 +176,8 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
     text
 }
 
-/// The label of each node in the text, by node id: its name, or its address if another node has the same name.
+/// Returns each node's display label by node id: its name, or its address if the name is not
+/// unique.
 fn labels(nodes: &[Node]) -> BTreeMap<&str, &str> {
     let mut names: BTreeMap<&str, usize> = BTreeMap::new();
     for node in nodes {

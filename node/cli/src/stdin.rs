@@ -1,4 +1,5 @@
-//! Standard input, line by line, read in a separate thread: a blocked read must not keep the process from ending.
+//! Reads standard input line by line on a separate thread, so that a blocked read cannot prevent
+//! the process from exiting.
 
 use std::io::{self, BufRead, IsTerminal as _};
 use std::thread;
@@ -9,10 +10,10 @@ use crate::exit_code::{Exit, Failure};
 
 /// Maximum number of lines read ahead.
 const LINES_MAX: usize = 16;
-/// Maximum length of a line. Every server's bound for a body is lower.
+/// Maximum line length. It exceeds any server's message body limit.
 const LINE_BYTES_MAX: usize = 4 << 20;
 
-/// One line without its end.
+/// A line without its terminator.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Line {
     Complete(Vec<u8>),
@@ -20,7 +21,7 @@ pub(crate) enum Line {
     TooLong,
 }
 
-/// The lines of standard input. The channel closes at the end of the input, or after an error.
+/// Returns the lines of standard input. The channel closes at EOF or after an error.
 pub(crate) fn lines() -> mpsc::Receiver<io::Result<Line>> {
     let (sender, lines) = mpsc::channel(LINES_MAX);
     thread::spawn(move || {
@@ -35,7 +36,8 @@ pub(crate) fn lines() -> mpsc::Receiver<io::Result<Line>> {
     lines
 }
 
-/// Questions to a person. The answers are lines of standard input, so a script can give them, too.
+/// Prompts the user for input. Responses are read from standard input, so scripts can supply them
+/// too.
 #[derive(Debug)]
 pub(crate) struct Prompter {
     lines: mpsc::Receiver<io::Result<Line>>,
@@ -46,10 +48,10 @@ impl Prompter {
         Self { lines: lines() }
     }
 
-    /// The next line that is not empty, without spaces around it. The question is shown only at a terminal.
+    /// Returns the next non-empty line, trimmed. The prompt is shown only on a terminal.
     ///
     /// # Errors
-    /// When the input has ended.
+    /// Fails if the input has ended or cannot be read, or if the line is too long.
     pub(crate) async fn prompt(&mut self, label: &str) -> Result<String, Failure> {
         loop {
             if io::stdin().is_terminal() {
@@ -57,13 +59,15 @@ impl Prompter {
             }
             let response = match self.lines.recv().await {
                 Some(Ok(Line::Complete(line))) => String::from_utf8_lossy(&line).trim().to_owned(),
-                Some(Ok(Line::TooLong)) => return Err(Failure::usage("this answer is too long")),
+                Some(Ok(Line::TooLong)) => {
+                    return Err(Failure::usage("the input line is too long"));
+                }
                 Some(Err(error)) => {
                     let message = format!("cannot read standard input: {error}");
                     return Err(Failure::internal(message));
                 }
                 None => {
-                    let message = format!("standard input ended before this was answered: {label}");
+                    let message = format!("standard input ended at the prompt: {label}");
                     return Err(Failure::new(Exit::Credentials, message));
                 }
             };
@@ -106,7 +110,7 @@ mod tests {
 
     fn read_all(text: &[u8]) -> Vec<Line> {
         let mut input = io::BufReader::with_capacity(3, text);
-        std::iter::from_fn(|| read_line(&mut input).expect("memory is readable")).collect()
+        std::iter::from_fn(|| read_line(&mut input).expect("in-memory reads cannot fail")).collect()
     }
 
     fn complete(text: &str) -> Line {

@@ -1,4 +1,4 @@
-//! Tests what scripts rely on: arguments, exit codes and JSON fields.
+//! Tests for the interface that scripts rely on: arguments, exit codes and JSON fields.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -111,7 +111,7 @@ fn rejects_invalid_command_lines() {
     }
 }
 
-/// Goal: the servers of clients are never used for administration, whose ports differ.
+/// Admin commands never use the client addresses, because the admin ports differ.
 #[test]
 fn admin_commands_use_servers_listed_next_to_token() {
     let directory = tempfile::tempdir().unwrap();
@@ -135,7 +135,7 @@ fn admin_commands_use_servers_listed_next_to_token() {
     );
 }
 
-/// Goal: a file with certificates always means TLS, except on this host, where the file may be missing.
+/// A CA file always enables TLS, except for local servers when the file is missing.
 #[test]
 fn ca_option_enables_tls() {
     let servers = |line: &str| {
@@ -181,7 +181,8 @@ fn parses_optional_device_name() {
     assert!(identity("/a").is_err());
 }
 
-/// People write numbers as they know them. Whatever they write, credentials and messages must find the same account.
+/// Every way of writing a phone number must resolve to the same account, for both credentials and
+/// messages.
 #[test]
 fn normalizes_phone_numbers() {
     let parse = |text: &str| parse_user(text).map(|user| user.to_string());
@@ -193,7 +194,7 @@ fn normalizes_phone_numbers() {
     ] {
         assert_eq!(parse(text).as_deref(), Ok("+4915112345678"), "{text:?}");
     }
-    // Numbers of no known range, and services, stay as they are.
+    // Numbers outside known ranges and service account names are left unchanged.
     for text in ["+15550001", "+4915100000001", "billing", "a-1.b_2"] {
         assert_eq!(parse(text).as_deref(), Ok(text));
     }
@@ -294,7 +295,7 @@ fn errors_are_single_line() {
         ),
         (
             "roost account add billing --device .x",
-            "begins with no dot",
+            "must not start with a dot",
         ),
     ] {
         let error = Cli::try_parse_from(line.split(' ')).expect_err(line);
@@ -349,7 +350,7 @@ fn formats_entry_as_json() {
     assert_eq!(line(Kind::Text, b"\xff")["body_base64"], "/w==");
 }
 
-/// What another device of the user has sent must not look like a message to the user.
+/// A message sent by another of the user's devices must not look like an incoming message.
 #[test]
 fn copy_shows_its_recipient() {
     let mut copy = delivery(Kind::Text, b"hi");
@@ -361,7 +362,7 @@ fn copy_shows_its_recipient() {
     assert_eq!(parse(&output::format_delivery(&copy, true))["to"], "carol");
 }
 
-/// A message body must not look like another line or control the terminal.
+/// A message body must not be able to forge another line or control the terminal.
 #[test]
 fn entry_text_is_sanitized() {
     let line = output::format_delivery(&delivery(Kind::Text, b"a\n8 carol/1: b\x1b[2J"), false);
@@ -508,7 +509,7 @@ shard meta had lost its majority and was recovered from node-1 at 1970-01-01T00:
     assert!(text.contains(expected_text), "{text}");
 }
 
-/// Nodes are named after their hosts by default, and several nodes may run on one host.
+/// Node names default to the hostname, and several nodes may share a host.
 #[test]
 fn status_disambiguates_nodes_with_same_name() {
     let node = |id: &str, name: &str| admin::Node {
@@ -536,8 +537,8 @@ fn status_disambiguates_nodes_with_same_name() {
     assert!(text.contains(shard), "{text}");
 }
 
-/// Goal: an operator sees rates, leaders and problems, in 80 columns. Method: two states, 2 s apart, of a node that serves and of
-/// one that does not answer.
+/// The view shows rates, leaders and problems within 80 columns. Uses two snapshots, 2 s apart, of
+/// one serving node and one unresponsive node.
 #[test]
 fn top_shows_rates_and_problems() {
     let node = |id: &str, load| admin::Node {
@@ -576,7 +577,7 @@ fn top_shows_rates_and_problems() {
         "2 shards, 1 without a leader",
         "accepted 300/s",
         "shard 1 has no leader",
-        "does not answer",
+        "not responding",
     ] {
         assert!(view.contains(expected), "{expected} is not in:\n{view}");
     }

@@ -1,4 +1,5 @@
-//! `roost token`: prints a new token for `cluster.tokens`. `roost admin-token`: changes that of the administrators.
+//! `roost token` generates a token for `cluster.tokens`; `roost admin-token` rotates the admin
+//! token.
 
 use std::io::{self, Write as _};
 
@@ -20,14 +21,15 @@ pub(crate) struct AdminTokenArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// End the admin token, for instance after a leak. The new one is not printed: each node writes it to its data directory.
+    /// Revoke and replace the admin token, for example after a leak. The new token is not printed:
+    /// each node writes it to its data directory.
     Change(AdminArgs),
 }
 
 pub(crate) async fn rotate(args: AdminTokenArgs, server: &ServerArgs) -> Result<Exit, Failure> {
     let Action::Change(admin) = args.action;
     admin.admin(server)?.rotate_token().await?;
-    let message = "the admin token has ended; within seconds each node writes the new one to admin.token in its data directory";
+    let message = "the admin token was revoked; each node will write the new one to admin.token in its data directory within seconds";
     writeln!(io::stdout(), "{message}")?;
     Ok(Exit::Done)
 }

@@ -1,4 +1,4 @@
-//! `roost top`: the running cluster in a terminal of 80 columns, refreshed every few seconds.
+//! `roost top`: a live view of the cluster for an 80-column terminal, refreshed every few seconds.
 
 use std::io::{self, Write as _};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::connection_args::{AdminArgs, ServerArgs, parse_duration};
 use crate::exit_code::{Exit, Failure};
 
-/// Maximum number of lines about shards and warnings. More would push the nodes out of a terminal of 24 lines.
+/// Maximum number of shard and warning lines. More would push the nodes off a 24-line terminal.
 const PROBLEMS_MAX: usize = 8;
 /// Moves the cursor to the upper left corner and clears the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
@@ -18,7 +18,7 @@ const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 pub(crate) struct Args {
     #[command(flatten)]
     admin: AdminArgs,
-    /// Time between two requests. The rates are averages over this time.
+    /// Refresh interval. Rates are averaged over this interval.
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     interval: Duration,
     /// Print the view once and exit, for scripts.
@@ -43,7 +43,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 before = (now, sampled_at);
             }
             Err(error) if args.once => return Err(error.into()),
-            // `top` is meant for a cluster in trouble, so it continues after an error.
+            // `top` is most useful on an unhealthy cluster, so keep going after an error.
             Err(error) => writeln!(out, "{error}")?,
         }
         out.flush()?;
@@ -53,7 +53,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     }
 }
 
-/// Shows the difference between two states of a cluster, in lines of at most 80 columns.
+/// Renders the difference between two cluster snapshots, at most 80 columns wide.
 pub(crate) fn render(before: &StatusResponse, now: &StatusResponse, elapsed: Duration) -> String {
     let rates: Vec<Rates> = now
         .nodes
@@ -99,18 +99,19 @@ fn node_load(status: &StatusResponse, id: &str) -> Option<Load> {
     status.nodes.iter().find(|node| node.id == id)?.load
 }
 
-/// A node's rates per second between two states.
+/// A node's per-second rates between two snapshots.
 #[derive(Default)]
 struct Rates {
     accepted: f64,
     delivered: f64,
     rejected: f64,
-    /// Mean time of a sync in milliseconds.
+    /// Mean sync latency in milliseconds.
     sync_ms: f64,
 }
 
 impl Rates {
-    /// All rates are 0 if the node does not answer or has restarted in between.
+    /// Computes the rates. All are 0 if the node is unresponsive or restarted between the
+    /// snapshots.
     fn between(before: Option<Load>, now: Option<Load>, elapsed: Duration) -> Self {
         let (Some(before), Some(now)) = (before, now) else {
             return Self::default();
@@ -131,7 +132,7 @@ fn format_node_row(status: &StatusResponse, node: &Node, rates: &Rates) -> Strin
     let led_shards = status.shards.iter().filter(|shard| shard.leader == node.id);
     let name: String = node.name.chars().take(20).collect();
     let Some(load) = node.load else {
-        return format!("{name:20} {:>5}   does not answer\n", "NO");
+        return format!("{name:20} {:>5}   not responding\n", "NO");
     };
     format!(
         "{name:20} {:>5} {:>5} {:>8} {:>9.0} {:>9.0} {:>7.1} {:>4.0}%\n",
@@ -145,7 +146,7 @@ fn format_node_row(status: &StatusResponse, node: &Node, rates: &Rates) -> Strin
     )
 }
 
-/// Shards that need attention, and the warnings of the nodes.
+/// Formats the shards that need attention and the nodes' warnings.
 fn format_problems(status: &StatusResponse) -> String {
     let shards = status.shards.iter().filter_map(|shard| {
         let name = roost_base::types::ShardId(shard.id);

@@ -1,4 +1,4 @@
-//! `roost unregister`: a person deletes the own account.
+//! `roost unregister`: deletes the user's own account.
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -14,7 +14,7 @@ use crate::stdin::Prompter;
 The account is deleted with all its devices, and with the messages that wait for them; their senders see them as expired.
 At a terminal the command asks for the phone number again first.")]
 pub(crate) struct Args {
-    /// Your account. DEVICE may be left out if the account has only one device here.
+    /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(value_name = "PHONE[/DEVICE]")]
     who: Identity,
 }
@@ -28,7 +28,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         let response = prompter.prompt(&prompt).await?;
         if parse_user(&response).as_ref() != Ok(user) {
             return Err(Failure::usage(
-                "this is another number: nothing was deleted",
+                "the number does not match; nothing was deleted",
             ));
         }
     }

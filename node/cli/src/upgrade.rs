@@ -1,4 +1,4 @@
-//! `roost upgrade`: where an upgrade stands, and its last step.
+//! `roost upgrade`: shows the status of an upgrade and finalizes it.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -19,9 +19,10 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show the program of each node, which nodes are behind, and what to do next.
+    /// Show each node's version, which nodes are behind, and what to do next.
     Status(AdminArgs),
-    /// Begin to use the formats of the new program now, and not in a day. No node can go back afterwards.
+    /// Switch to the new version's formats now instead of in a day. Nodes cannot be rolled back
+    /// afterward.
     Finish(AdminArgs),
 }
 
@@ -31,7 +32,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         Action::Finish(admin) => {
             let level = admin.admin(server)?.finish_upgrade().await?;
             format!(
-                "feature level {level} is active; programs that do not understand it cannot run any more"
+                "feature level {level} is active; versions that do not support it can no longer run"
             )
         }
     };
@@ -75,7 +76,7 @@ fn next_step(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
         )
     } else if newest > status.active_level && !unready.is_empty() {
         format!(
-            "check {}: level {newest} does not become active while a node is down. Every node can still go back",
+            "check {}: level {newest} cannot be activated while a node is down. Every node can still be rolled back",
             unready.join(", ")
         )
     } else if newest > status.active_level {
@@ -84,12 +85,12 @@ fn next_step(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
             at_ms => format!("at {}", format_time(at_ms)),
         };
         format!(
-            "level {newest} becomes active {when}, or now with `roost upgrade finish`. Until then every node can go back"
+            "level {newest} becomes active {when}, or now with `roost upgrade finish`. Until then, every node can be rolled back"
         )
     } else if versions.len() > 1 {
-        "let all nodes run the same program. No format changes, so there is nothing to finish"
+        "make sure all nodes run the same version. No formats change, so there is nothing to finish"
             .to_owned()
     } else {
-        "nothing; no upgrade is under way".to_owned()
+        "nothing; no upgrade is in progress".to_owned()
     }
 }

@@ -1,4 +1,4 @@
-//! The version of this binary, and of the formats that it supports.
+//! The version of this binary and of the formats it supports.
 
 use std::sync::LazyLock;
 
@@ -13,7 +13,7 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// The version of this program, with the commit that it was built from.
+/// The version of this binary, including the commit it was built from.
 pub(crate) const BUILD_VERSION: &str = concat!(
     env!("CARGO_PKG_VERSION"),
     " (commit ",
@@ -21,7 +21,7 @@ pub(crate) const BUILD_VERSION: &str = concat!(
     ")"
 );
 
-/// The package's version with the commit it was built from, and the versions of all formats.
+/// Returns the build version followed by the versions of all formats.
 pub(crate) fn long_version() -> &'static str {
     &LONG_VERSION
 }

@@ -20,7 +20,7 @@ pub mod syncer;
 pub mod testing;
 pub mod tls;
 
-/// The allocator of the binary, so that instruction counts match it.
+/// The same allocator as the binary, so that instruction counts are representative.
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

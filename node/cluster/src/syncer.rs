@@ -1,8 +1,9 @@
-//! The only place that syncs the store. One common sync answers all requests that wait.
+//! The only component that syncs the store. A single sync completes all pending requests.
 //!
-//! This is group commit across all shards of a node. A request covers every batch written before it. Answers are given
-//! in the order of the requests, on the syncer's thread, so a callback only forwards the answer and never blocks. After
-//! a failed sync no request is answered any more: it is unknown which writes are on disk, and the process must end.
+//! This is group commit across all of a node's shards. A request covers every batch written before
+//! it. Callbacks run in request order on the syncer's thread, so they must only forward the result
+//! and never block. After a failed sync, no further request completes: it is unknown which writes
+//! are on disk, and the process must exit.
 
 use std::mem;
 use std::sync::Arc;
@@ -16,29 +17,30 @@ use roost_base::{failpoints, metrics};
 use roost_state::storage::{Error, Store};
 use tokio::time::Instant;
 
-/// Minimum time between the starts of two syncs. On a faster disk several syncs would do the work of one, each with
-/// wake-ups on every node. On a slower disk this interval never causes a delay.
+/// Minimum interval between the starts of two syncs. Without it, a fast disk would do several syncs
+/// where one suffices, each waking threads on every node. On a slower disk, it never causes a
+/// delay.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Number of syncs whose durations are remembered. The median of five ignores two stalls.
+/// Number of recent sync latencies retained. The median of five ignores two stalls.
 const LATENCY_SAMPLES: usize = 5;
 
-/// Called when the requested writes are durable. Must not block.
+/// Called once the requested writes are durable. Must not block.
 pub type Callback = Box<dyn FnOnce() + Send>;
 
-/// Statistics since the start of the syncer.
+/// Statistics since the syncer started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Syncs that succeeded.
+    /// Number of successful syncs.
     pub syncs: u64,
-    /// Requests that were answered.
+    /// Number of completed requests.
     pub completed: u64,
-    /// The usual duration of a sync on this disk: the median of the last five. Zero until three syncs have finished.
+    /// Median latency of the last five syncs. Zero until three syncs have finished.
     pub median_latency: Duration,
 }
 
-/// See the module. Dropping the syncer does a last sync and answers all waiting requests. It blocks while the disk
-/// hangs.
+/// The group-commit syncer; see the module docs. Dropping it runs a final sync and completes all
+/// pending requests, which blocks while the disk is stalled.
 pub struct Syncer {
     shared: Arc<Shared>,
     worker: Worker,
@@ -46,13 +48,13 @@ pub struct Syncer {
 
 type LatencyFn = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// Where the syncs run.
+/// The context in which syncs run.
 enum Worker {
-    /// In each request, before it returns.
+    /// Within each request, before it returns.
     Inline,
-    /// In a separate thread.
+    /// On a dedicated thread.
     Thread(JoinHandle<()>),
-    /// In a task that takes this long for each sync.
+    /// In a task that simulates the given latency for each sync.
     Task(LatencyFn),
 }
 
@@ -60,7 +62,8 @@ type OnFailure = Box<dyn FnOnce(Error) + Send>;
 
 struct Shared {
     store: Arc<dyn Store>,
-    /// Bounded by the callers: a replica has at most one append, one vote and one snapshot in progress.
+    /// Bounded by the callers: a replica has at most one append, one vote and one snapshot in
+    /// progress.
     queue: Mutex<Queue>,
     work: Condvar,
     failed: AtomicBool,
@@ -93,10 +96,10 @@ impl Queue {
 }
 
 impl Syncer {
-    /// Starts a syncer with its own thread. `on_failure` must end the process.
+    /// Starts a syncer on its own thread. `on_failure` must terminate the process.
     ///
     /// # Errors
-    /// If the thread cannot be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start(
         store: Arc<dyn Store>,
         on_failure: impl FnOnce(Error) + Send + 'static,
@@ -108,7 +111,8 @@ impl Syncer {
         Ok(syncer)
     }
 
-    /// A syncer that syncs and answers within each request, for tests that run everything in one thread.
+    /// Creates a syncer that syncs and runs the callback within each request, for single-threaded
+    /// tests.
     #[must_use]
     pub fn inline(store: Arc<dyn Store>, on_failure: impl FnOnce(Error) + Send + 'static) -> Self {
         Self {
@@ -125,8 +129,8 @@ impl Syncer {
         }
     }
 
-    /// A syncer for tests of slow disks. Each sync takes as long as `takes` returns at its start, by the runtime's
-    /// clock, which a test may pause.
+    /// Creates a syncer that simulates a slow disk. Each sync takes the duration that `latency`
+    /// returns at its start, measured on the runtime's clock, which a test may pause.
     #[must_use]
     pub fn slow(
         store: Arc<dyn Store>,
@@ -138,7 +142,8 @@ impl Syncer {
         syncer
     }
 
-    /// Calls `callback` when every batch written before this call is durable, and never if the sync fails.
+    /// Calls `callback` once every batch written before this call is durable. It is never called if
+    /// the sync fails.
     pub fn request(&self, callback: Callback) {
         self.shared.queue.lock().pending.push(callback);
         match &self.worker {
@@ -155,20 +160,20 @@ impl Syncer {
         }
     }
 
-    /// The start of the sync in progress, if there is one. After three times `raft.election_timeout_ms` the node must stop its
-    /// heartbeats.
+    /// Returns the start time of the sync in progress, if any. After three times
+    /// `raft.election_timeout_ms`, the node must stop its heartbeats.
     #[must_use]
     pub fn outstanding_since(&self) -> Option<Instant> {
         self.shared.queue.lock().sync_started
     }
 
-    /// Number of waiting requests, without those that the sync in progress will answer.
+    /// Returns the number of pending requests, excluding those covered by the sync in progress.
     #[must_use]
     pub fn pending_requests(&self) -> usize {
         self.shared.queue.lock().pending.len()
     }
 
-    /// The statistics so far.
+    /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.shared.queue.lock().stats
@@ -182,10 +187,10 @@ impl Drop for Syncer {
         let Worker::Thread(thread) = mem::replace(&mut self.worker, Worker::Inline) else {
             return;
         };
-        // A callback may hold the last handle. Then this is the syncer's thread, which cannot join itself and ends on
-        // its own.
+        // A callback may hold the last handle. In that case this is the syncer's own thread, which
+        // cannot join itself and exits on its own.
         if thread.thread().id() != thread::current().id() && thread.join().is_err() {
-            tracing::error!("the syncer's thread panicked");
+            tracing::error!("the syncer thread panicked");
         }
     }
 }
@@ -202,7 +207,7 @@ impl Shared {
         }
     }
 
-    /// Returns false when the syncer stops and no request waits.
+    /// Returns false if the syncer is stopping and no request is pending.
     fn wait_for_work(&self) -> bool {
         let mut queue = self.queue.lock();
         while queue.pending.is_empty() && !queue.stopping {
@@ -211,7 +216,8 @@ impl Shared {
         !queue.pending.is_empty()
     }
 
-    /// Does one sync for all waiting requests. Requests that arrive meanwhile wait for the next sync.
+    /// Runs one sync for all pending requests. Requests that arrive in the meantime wait for the
+    /// next sync.
     fn sync_pending(&self) {
         if !self.failed.load(Ordering::Acquire) {
             self.finish(self.begin());
@@ -227,7 +233,7 @@ impl Shared {
     }
 
     fn finish(&self, ActiveSync { started, callbacks }: ActiveSync) {
-        // Zero except in builds for tests.
+        // Zero except in test builds.
         thread::sleep(failpoints::sync_delay());
         let synced = if failpoints::on(Failpoint::NoSync) {
             Ok(())
@@ -240,7 +246,7 @@ impl Shared {
         }
     }
 
-    /// Syncs until no request waits.
+    /// Syncs until no request is pending.
     async fn sync_with_latency(self: Arc<Self>, mut active: ActiveSync, latency: LatencyFn) {
         loop {
             tokio::time::sleep(latency()).await;
@@ -265,7 +271,7 @@ impl Shared {
         }
     }
 
-    /// `sync_began` stays set: until the process has ended, this node's sync is outstanding.
+    /// `sync_started` stays set, so the sync counts as outstanding until the process exits.
     fn fail(&self, error: Error) {
         self.failed.store(true, Ordering::Release);
         let on_failure = self.queue.lock().on_failure.take();
@@ -311,8 +317,8 @@ mod tests {
         assert_eq!(syncer.outstanding_since(), None);
     }
 
-    /// While one sync hangs, further requests wait, none is answered, and the hang is visible. One more sync then
-    /// answers all of them, in order.
+    /// While a sync is stalled, further requests queue up, none completes, and the stall is
+    /// observable. One more sync then completes all of them, in order.
     #[test]
     fn pending_requests_share_one_sync() {
         const REQUESTS: usize = 100;
@@ -340,7 +346,7 @@ mod tests {
         assert_eq!(syncer.stats().completed, REQUESTS as u64);
     }
 
-    /// Goal: deadlines follow a disk that is always slow, and ignore single stalls.
+    /// Deadlines adapt to a consistently slow disk, but ignore isolated stalls.
     #[tokio::test(start_paused = true)]
     async fn median_latency_ignores_stalls() {
         let mut queue = Queue::default();

@@ -1,4 +1,4 @@
-//! Support for the tests of several modules: a group of one replica in memory, and a node whose peers follow a script.
+//! Shared test support: a single-replica group in memory, and a node with mock peers.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -39,7 +39,7 @@ use crate::replica::{
 use crate::router::{Credits, Router};
 use crate::syncer::Syncer;
 
-/// A group of one replica, which leads.
+/// Creates a single-replica group and waits until it leads.
 pub async fn leader() -> Arc<RaftGroup> {
     let group = follower().await;
     let members = BTreeMap::from([(group.replica(), node(1))]);
@@ -50,7 +50,7 @@ pub async fn leader() -> Arc<RaftGroup> {
     group
 }
 
-/// A group of one replica that is not initialized.
+/// Creates an uninitialized single-replica group.
 pub async fn follower() -> Arc<RaftGroup> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let group = RaftGroup::open(GroupConfig {
@@ -72,12 +72,12 @@ pub async fn follower() -> Arc<RaftGroup> {
     Arc::new(group.await.unwrap())
 }
 
-/// A clock that always shows noon.
+/// Returns a clock that is fixed at noon.
 pub fn noon_clock() -> Arc<ShardClock> {
     Arc::new(ShardClock::new(Arc::new(|| NOON_MS), |_| true))
 }
 
-/// The parts of a replica of this group, on a healthy node.
+/// Returns the config for a replica of `group` on a healthy node.
 pub fn replica_config(group: &Arc<RaftGroup>) -> ReplicaConfig {
     ReplicaConfig {
         shard: SHARD,
@@ -101,7 +101,7 @@ pub fn replica_config(group: &Arc<RaftGroup>) -> ReplicaConfig {
     }
 }
 
-/// [`limits`], and the newest feature level.
+/// Returns rules with [`limits`] and the latest feature level.
 pub fn rules() -> RulesProvider {
     Arc::new(|| BatchRules {
         limits: limits(),
@@ -128,11 +128,11 @@ pub async fn propose(group: &RaftGroup, commands: Vec<command::Command>) -> Vec<
 
 type Handler = Box<dyn Fn(NodeId, &Request) -> Option<Response> + std::marker::Send + Sync>;
 
-/// Other nodes, which answer as a test says.
+/// Mock peers whose responses are scripted by the test.
 pub struct MockPeers {
     handler: Handler,
     calls: Mutex<Vec<(NodeId, Request)>>,
-    /// How long each answer takes.
+    /// Latency of each response.
     delay: Duration,
     /// Attachments made so far; `None` if attaching fails.
     attached: Option<Mutex<Vec<(AttachRequest, PushSink)>>>,
@@ -141,7 +141,7 @@ pub struct MockPeers {
 }
 
 impl MockPeers {
-    /// `answer` returns `None` for a node that cannot be reached.
+    /// Creates mock peers. `handler` returns `None` for an unreachable node.
     pub fn new(
         handler: impl Fn(NodeId, &Request) -> Option<Response> + std::marker::Send + Sync + 'static,
     ) -> Self {
@@ -155,24 +155,24 @@ impl MockPeers {
         }
     }
 
-    /// Makes these nodes unreachable from now on, as the links report it.
+    /// Makes the links report these nodes as unreachable from now on.
     pub fn set_unreachable(&self, nodes: impl IntoIterator<Item = NodeId>) {
         self.lost.send_replace(nodes.into_iter().collect());
     }
 
-    /// The same, and attaching succeeds.
+    /// Makes attach requests succeed.
     pub fn with_attachments(mut self) -> Self {
         self.attached = Some(Mutex::default());
         self
     }
 
-    /// The newest attachment's request, and the sink of its pushes.
+    /// Returns the latest attachment's request and its push sink.
     pub fn last_attachment(&self) -> (AttachRequest, PushSink) {
         let attached = self.attached.as_ref().unwrap().lock();
         attached.last().cloned().unwrap()
     }
 
-    /// The requests of all attachments so far.
+    /// Returns the requests of all attachments so far.
     pub fn attachments(&self) -> Vec<AttachRequest> {
         let attached = self.attached.as_ref().unwrap().lock();
         attached
@@ -181,12 +181,12 @@ impl MockPeers {
             .collect()
     }
 
-    /// Ends all attachments, as broken links do.
+    /// Drops all attachments, as a broken link does.
     pub fn drop_attachments(&self) {
         self.attached.as_ref().unwrap().lock().clear();
     }
 
-    /// The grants so far.
+    /// Returns the credits granted so far.
     pub fn granted(&self) -> Vec<Credits> {
         let grants = self.grants.lock();
         let credits = grants.iter().map(|grant| Credits {
@@ -197,12 +197,12 @@ impl MockPeers {
         credits.collect()
     }
 
-    /// The nodes that were called so far.
+    /// Returns the nodes called so far.
     pub fn called(&self) -> Vec<NodeId> {
         self.calls.lock().iter().map(|(node, _)| *node).collect()
     }
 
-    /// The commands proposed so far.
+    /// Returns the commands proposed so far.
     pub fn proposed(&self) -> Vec<command::Command> {
         let calls = self.calls.lock();
         let commands = calls
@@ -212,7 +212,7 @@ impl MockPeers {
     }
 }
 
-/// The command in a request, if it proposes one.
+/// Returns the command that a request proposes, if any.
 pub fn proposed_command(request: &Request) -> Option<command::Command> {
     match &request.request {
         Some(request::Request::Shard(ShardRequest {
@@ -223,7 +223,7 @@ pub fn proposed_command(request: &Request) -> Option<command::Command> {
     }
 }
 
-/// An outcome as a leader sends it.
+/// Wraps an outcome in a leader's response.
 pub fn outcome_response(outcome: roost_proto::storage::outcome::Outcome) -> Option<Response> {
     let outcome = Outcome::from(outcome);
     Some(Response {
@@ -233,7 +233,7 @@ pub fn outcome_response(outcome: roost_proto::storage::outcome::Outcome) -> Opti
     })
 }
 
-/// The answer of a leader that counts in limits. `None` for other requests.
+/// Returns a leader's response to a rate-limit charge, or `None` for other requests.
 pub fn charge_response(
     limiter: &KeyedRateLimiter<(u64, u32)>,
     request: &Request,
@@ -254,7 +254,7 @@ pub fn charge_response(
     })
 }
 
-/// A failure as a node sends it.
+/// Wraps an error in a node's failure response.
 pub fn failure_response(error: replica::Error) -> Option<Response> {
     Some(Response {
         response: Some(response::Response::Failure(Failure::from(error))),
@@ -269,7 +269,7 @@ impl Peers for MockPeers {
         _: Duration,
         request: Request,
     ) -> BoxFuture<'_, Result<Response, peer::Error>> {
-        // Unless the test says otherwise, no limit is reached.
+        // Unless the test overrides it, no rate limit is reached.
         let allowed = || charge_response(&KeyedRateLimiter::default(), &request);
         let response = (self.handler)(node, &request).or_else(allowed);
         self.calls.lock().push((node, request));
@@ -308,23 +308,24 @@ impl Peers for MockPeers {
     }
 }
 
-/// The router of a node that holds no replica, in a cluster of three, with one shard.
+/// Creates the router of a node without replicas, in a three-node cluster with one shard.
 pub fn router(peers: &Arc<MockPeers>) -> Arc<Router> {
     router_with_shards(1, peers)
 }
 
-/// As [`router`], with this many shards.
+/// Like [`router`], but with the given number of shards.
 pub fn router_with_shards(shards: u32, peers: &Arc<MockPeers>) -> Arc<Router> {
     let replicas = Replicas::new(context(shards), Arc::clone(peers) as Arc<_>);
     Arc::new(Router::new(Arc::new(replicas)))
 }
 
-/// The replicas of a node in a cluster of three, with one shard. None is open yet.
+/// Creates the empty replica registry of a node in a three-node cluster with one shard.
 pub fn replicas(peers: &Arc<MockPeers>) -> Arc<Replicas> {
     Arc::new(Replicas::new(context(1), Arc::clone(peers) as Arc<_>))
 }
 
-/// The first node of a cluster of three, with this many shards. All nodes have the same name.
+/// Creates the context of the first node in a three-node cluster with the given number of shards.
+/// All nodes have the same name.
 fn context(shards: u32) -> Arc<NodeContext> {
     let record = |number| NodeRecord {
         id: node(number).to_string(),

@@ -14,7 +14,7 @@ pub mod session;
 pub mod sms;
 pub mod webhooks;
 
-/// The allocator of the binary, so that instruction counts match it.
+/// The same allocator as in the binary, so that instruction counts match.
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

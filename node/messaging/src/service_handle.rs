@@ -1,4 +1,4 @@
-//! The way from the listeners to the sessions and the files of a node.
+//! Gives the listeners access to a node's sessions and media.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,17 +10,18 @@ use roost_proto::v1::{Code, Error};
 use crate::media::Media;
 use crate::session::Sessions;
 
-/// The listeners answer from the start of the process, and the gate opens when the node belongs to its cluster. Until then
-/// the answer is that the node is not ready.
+/// Handle to a node's services. Listeners accept requests from process start, but the handle is
+/// initialized only once the node has joined its cluster. Until then they respond that the node is
+/// not ready.
 pub struct ServiceHandle {
-    /// What all parts of this node share.
+    /// State shared by all components of this node.
     pub context: Arc<NodeContext>,
     sessions: OnceLock<Arc<Sessions>>,
     media: OnceLock<Arc<Media>>,
 }
 
 impl ServiceHandle {
-    /// A closed gate.
+    /// Creates an uninitialized handle.
     #[must_use]
     pub fn new(context: Arc<NodeContext>) -> Self {
         Self {
@@ -30,32 +31,32 @@ impl ServiceHandle {
         }
     }
 
-    /// Lets clients in from now on. Only the first call has an effect.
+    /// Makes the services available to clients. Only the first call has an effect.
     pub fn initialize(&self, sessions: Arc<Sessions>, media: Arc<Media>) {
         drop(self.media.set(media));
         drop(self.sessions.set(sessions));
     }
 
-    /// The files that users send. `None` while the node waits for its cluster.
+    /// Returns the media service, or `None` while the node is waiting for its cluster.
     #[must_use]
     pub fn media(&self) -> Option<&Arc<Media>> {
         self.media.get()
     }
 
-    /// The sessions of this node.
+    /// Returns this node's sessions.
     ///
     /// # Errors
-    /// `UNAVAILABLE` while the node waits for its cluster.
+    /// `UNAVAILABLE` while the node is waiting for its cluster.
     pub fn sessions(&self) -> Result<&Arc<Sessions>, Error> {
         const NOT_READY: &str = "the node waits for its cluster; see /readyz";
         let not_ready = || client_errors::retryable(Code::Unavailable, NOT_READY, 0);
         self.sessions.get().ok_or_else(not_ready)
     }
 
-    /// Checks that clients may be sent to this node, and sets the metric that says so.
+    /// Checks whether clients may be routed to this node, and updates the readiness metric.
     ///
     /// # Errors
-    /// What the node waits for, as a text for the operator.
+    /// Returns a description, for the operator, of what the node is waiting for.
     pub fn readiness(&self) -> Result<(), String> {
         let ready = match self.sessions.get() {
             Some(sessions) => sessions.router.readiness(),

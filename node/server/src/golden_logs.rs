@@ -1,7 +1,9 @@
-//! This build reads what the builds before it have written, and computes the same bytes from it.
+//! Golden tests: this build must read what earlier builds wrote, and compute identical bytes from
+//! it.
 //!
-//! `tests/golden/level-N` has a log with commands of every kind, the outcomes and states that follow from it, a snapshot, frames, and
-//! the fields of all messages. The directory of the newest level is written once, when it is missing. Never change a released one.
+//! `tests/golden/level-N` contains a log with every kind of command, the resulting outcomes and
+//! states, a snapshot, frames, and the fields of all messages. The newest level's directory is
+//! generated once, if it is missing. Never change a released one.
 
 #![allow(clippy::unwrap_used)]
 
@@ -39,7 +41,7 @@ const HOME: Home = Home {
     generation: 0,
 };
 
-/// The recording of one feature level. Each file is a list of byte strings.
+/// The golden files of one feature level. Each file is a list of byte strings.
 struct GoldenDir(PathBuf);
 
 impl GoldenDir {
@@ -70,7 +72,7 @@ impl GoldenDir {
         let file = self.0.join(name);
         assert!(
             first_mismatch.is_none() && recorded.len() == parts.len(),
-            "{}: this build computes other bytes, first in part {first_mismatch:?}; see \"Changing a format\" in CONTRIBUTING.md",
+            "{}: this build computes different bytes, starting at part {first_mismatch:?}; see \"Changing a format\" in CONTRIBUTING.md",
             file.display()
         );
     }
@@ -117,7 +119,7 @@ impl GoldenDir {
         assert_eq!(
             digest(&store),
             digest(&replayed),
-            "the snapshot gives another state"
+            "the snapshot produces a different state"
         );
 
         let (recorded, current) = (
@@ -130,12 +132,12 @@ impl GoldenDir {
             .collect();
         assert!(
             removed.is_empty(),
-            "older programs and clients use these: {removed:#?}"
+            "older binaries and clients still use these: {removed:#?}"
         );
     }
 }
 
-/// The state after a log, and the outcomes of its commands.
+/// Applies a log, and returns the resulting state and the outcomes of its commands.
 fn replay(machine: &dyn Machine, log: &[Bytes]) -> (MemoryStore, Vec<Bytes>) {
     let (store, mut outcomes) = (MemoryStore::new(), Vec::new());
     for batch in log {
@@ -147,7 +149,7 @@ fn replay(machine: &dyn Machine, log: &[Bytes]) -> (MemoryStore, Vec<Bytes>) {
     (store, outcomes)
 }
 
-/// Everything that must stay the same, by the name of its file.
+/// Computes all outputs that must remain stable, keyed by file name.
 fn compute_outputs(log: &[Bytes]) -> [(&'static str, Vec<Bytes>); 6] {
     let rows = |store: MemoryStore| {
         let rows = store
@@ -172,7 +174,7 @@ fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// A message on its way: from its sender, to its leader, and to its recipient.
+/// Returns the frames on a message's path: from its sender, to its leader, and to its recipient.
 fn sample_frames() -> Vec<Bytes> {
     let send = v1::client_frame::Frame::Send(v1::Send {
         id: "m1".to_owned(),
@@ -215,7 +217,8 @@ fn sample_frames() -> Vec<Bytes> {
     ]
 }
 
-/// A line for each field, value and call of all `.proto` files. New ones may come, but none may change or go.
+/// Returns one line for each field, enum value and RPC in all `.proto` files. Lines may be added,
+/// but never changed or removed.
 fn schema_lines() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for file in FileDescriptorSet::decode(roost_proto::DESCRIPTORS)
@@ -289,7 +292,7 @@ async fn golden_logs_produce_identical_bytes() {
     if !newest.0.exists() {
         newest.record().await;
         panic!(
-            "{} was missing and is recorded now: commit it",
+            "{} was missing and has been generated: commit it",
             newest.0.display()
         );
     }

@@ -1,4 +1,4 @@
-//! Writes `docs/REFERENCE.md`: settings, metrics, bounds, suites and faults, in the words of the code.
+//! Generates `docs/REFERENCE.md` from the code: settings, metrics, limits, suites and faults.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,11 +12,12 @@ use roost_base::metrics::ALL;
 use roost_chaos_tests::runner::{matrix, scenario};
 use toml::{Table, Value};
 
-/// Goal: the reference says what the code says. Method: write it anew, and fail if that changes it.
+/// Regenerates the reference, and fails if it changed.
 #[test]
 fn reference_is_up_to_date() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let runs = matrix::read(&root.join("chaos-tests/matrix.jsonl")).expect("a file of runs");
+    let runs =
+        matrix::read(&root.join("chaos-tests/matrix.jsonl")).expect("the matrix file is valid");
     let text = format!(
         r"# Reference
 
@@ -73,12 +74,12 @@ majority did not answer. *Recovery* is the time until the cluster was whole agai
     );
     let file = root.join("docs/REFERENCE.md");
     if fs::read_to_string(&file).unwrap_or_default() != text {
-        fs::write(&file, text).expect("the checkout can be written");
-        panic!("docs/REFERENCE.md was out of date. It is written anew: commit it");
+        fs::write(&file, text).expect("the checkout is writable");
+        panic!("docs/REFERENCE.md was out of date and has been regenerated; commit it");
     }
 }
 
-/// A table for each section of the config.
+/// Returns a table for each config section.
 fn settings() -> String {
     let sections = [
         ("", Config::documentation()),
@@ -101,7 +102,11 @@ fn settings() -> String {
     ];
     let defaults = Table::try_from(Config::default()).expect("the defaults are a table");
     let tables = defaults.values().filter(|value| value.is_table()).count();
-    assert_eq!(sections.len(), tables + 1, "a section is missing above");
+    assert_eq!(
+        sections.len(),
+        tables + 1,
+        "a section is missing from the list above"
+    );
     let mut text = String::new();
     for (section, (description, settings)) in sections {
         let (title, prefix, defaults) = match defaults.get(section) {
@@ -119,13 +124,13 @@ fn settings() -> String {
     text
 }
 
-/// The row of a setting, or nothing for a section.
+/// Returns the table row for a setting, or an empty string for a section.
 fn setting_row(prefix: &str, setting: &Documentation, default: &Value) -> String {
     let Documentation { field, range, text } = setting;
     let default = match default {
         Value::Table(_) => return String::new(),
-        _ if *field == "sessions_max" => "as many as fit, at most 100000".to_owned(),
-        _ if *field == "name" => "the host's name".to_owned(),
+        _ if *field == "sessions_max" => "as many as fit, up to 100000".to_owned(),
+        _ if *field == "name" => "the hostname".to_owned(),
         Value::Integer(number) => format_number(field, &number.to_string()),
         other => format!("`{other}`"),
     };
@@ -139,14 +144,14 @@ fn setting_row(prefix: &str, setting: &Documentation, default: &Value) -> String
     let is_reloaded =
         roost_base::config::RELOADABLE_SETTINGS.contains(&&*format!("{prefix}{field}"));
     let reload = if is_reloaded {
-        " Changes with SIGHUP."
+        " Reloaded on SIGHUP."
     } else {
         ""
     };
     format!("| `{prefix}{field}` | {default} | {range} | {text}{reload} |\n")
 }
 
-/// A number, with the largest unit that divides it: `65536 (64 KiB)`.
+/// Formats a number with the largest unit that divides it: `65536 (64 KiB)`.
 fn format_number(field: &str, number: &str) -> String {
     const TIMES: [(u64, &str); 4] = [
         (86_400_000, "d"),
@@ -160,7 +165,7 @@ fn format_number(field: &str, number: &str) -> String {
         field if field.contains("bytes") => &BYTES[..],
         _ => &[],
     };
-    let value: u64 = number.parse().expect("a whole number");
+    let value: u64 = number.parse().expect("an integer");
     let unit = units
         .iter()
         .find(|(unit, _)| value > 0 && value.is_multiple_of(*unit));
@@ -182,7 +187,7 @@ fn metrics() -> String {
     rows.collect()
 }
 
-/// The constants of the node that bound something, with the comments above them.
+/// Lists the node's limit constants with their doc comments.
 fn limits(source: &Path) -> String {
     const EXCLUDED: [&str; 7] = [
         "build",
@@ -228,7 +233,7 @@ fn limits(source: &Path) -> String {
     rows
 }
 
-/// The files with tests of real processes, with the first paragraph of each.
+/// Lists the test files that run real processes, with the first paragraph of each.
 fn suites(tests: &Path) -> String {
     let with_tests = sources(tests)
         .into_iter()
@@ -247,18 +252,20 @@ fn scenarios() -> String {
         .collect()
 }
 
-/// The Rust files below a directory, by their paths without `.rs`.
+/// Returns the Rust files under a directory, keyed by path without `.rs`.
 fn sources(directory: &Path) -> BTreeMap<String, String> {
     let mut sources = BTreeMap::new();
     let mut directories = vec![directory.to_owned()];
     while let Some(next) = directories.pop() {
-        for entry in fs::read_dir(next).expect("the checkout can be read") {
-            let path = entry.expect("the checkout can be read").path();
+        for entry in fs::read_dir(next).expect("the checkout is readable") {
+            let path = entry.expect("the checkout is readable").path();
             if path.is_dir() {
                 directories.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
-                let name = path.strip_prefix(directory).expect("it was found there");
-                let text = fs::read_to_string(&path).expect("the checkout can be read");
+                let name = path
+                    .strip_prefix(directory)
+                    .expect("the path is under the directory");
+                let text = fs::read_to_string(&path).expect("the checkout is readable");
                 sources.insert(name.with_extension("").display().to_string(), text);
             }
         }

@@ -12,7 +12,7 @@ pub mod storage;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
 
-/// The allocator of the binary, so that instruction counts match it.
+/// Uses the same allocator as the binary, so that instruction counts match.
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -1,12 +1,14 @@
-//! What clients may send each other through the server: elements that only speak for their sender.
+//! The elements that clients may send each other through the server: those that speak only for
+//! their sender.
 //!
-//! All others are left out, because an app may take them for words of a server or a room: that a moderator has removed a message, that it
-//! was sent earlier, or by somebody else. So a new element passes only once it has its place here.
+//! All others are stripped, because a client may attribute them to a server or a room, for example
+//! a claim that a moderator removed a message, or that it was sent earlier or by someone else. A
+//! new element is therefore forwarded only once it is listed here.
 
 use crate::xml::Element;
 use crate::{ns, xml};
 
-/// In messages.
+/// Namespaces allowed in messages.
 const MESSAGE_NAMESPACES: [&str; 34] = [
     // Links and files (XEP-0066, 0231, 0264, 0446, 0447, 0449).
     ns::OUT_OF_BAND,
@@ -17,7 +19,7 @@ const MESSAGE_NAMESPACES: [&str; 34] = [
     "urn:xmpp:bob",
     "urn:xmpp:stickers:0",
     "urn:xmpp:thumbs:1",
-    // About earlier messages of the sender, or what to show instead (XEP-0308, 0422, 0424, 0428, 0444, 0461).
+    // References to earlier messages, and fallback text (XEP-0308, 0422, 0424, 0428, 0444, 0461).
     ns::CORRECTIONS,
     ns::FALLBACK,
     ns::REACTIONS,
@@ -25,9 +27,9 @@ const MESSAGE_NAMESPACES: [&str; 34] = [
     ns::RETRACTIONS,
     "urn:xmpp:fasten:0",
     "urn:xmpp:message-retract:0",
-    // Proposed answers, and the chosen one (XEP-0439).
+    // Suggested quick responses, and the chosen one (XEP-0439).
     "urn:xmpp:tmp:quick-response",
-    // How a text looks (XEP-0301, 0372, 0382, 0393, 0394).
+    // Text presentation (XEP-0301, 0372, 0382, 0393, 0394).
     "urn:xmpp:markup:0",
     "urn:xmpp:reference:0",
     "urn:xmpp:rtt:0",
@@ -50,7 +52,8 @@ const MESSAGE_NAMESPACES: [&str; 34] = [
     "urn:xmpp:jingle:apps:rtp:1",
 ];
 
-/// In presences: what a client can do, and since when it is idle (XEP-0027, 0115, 0172, 0319, 0390).
+/// Namespaces allowed in presences: client capabilities and idle time (XEP-0027, 0115, 0172, 0319,
+/// 0390).
 const PRESENCE_NAMESPACES: [&str; 6] = [
     ns::CAPABILITIES,
     ns::HASHES,
@@ -60,7 +63,8 @@ const PRESENCE_NAMESPACES: [&str; 6] = [
     "urn:xmpp:idle:1",
 ];
 
-/// What one client may ask another: calls and files, and what it is (XEP-0012, 0030, 0047, 0065, 0092, 0166, 0199, 0202, 0231).
+/// Namespaces allowed in IQs between clients: calls, file transfers and client information
+/// (XEP-0012, 0030, 0047, 0065, 0092, 0166, 0199, 0202, 0231).
 const IQ_NAMESPACES: [&str; 10] = [
     JINGLE,
     ns::DISCO_INFO,
@@ -77,7 +81,7 @@ const IQ_NAMESPACES: [&str; 10] = [
 const JINGLE: &str = "urn:xmpp:jingle:1";
 const SIGNED: &str = "jabber:x:signed";
 
-/// Whether an element is passed on in messages, with those within it that are.
+/// Whether an element is forwarded in messages. Its descendants are filtered in the same way.
 pub(crate) fn is_allowed_in_message(element: &Element) -> bool {
     match element.namespace() {
         ns::CLIENT => ["body", "subject", "thread"].contains(&element.name()),
@@ -85,22 +89,24 @@ pub(crate) fn is_allowed_in_message(element: &Element) -> bool {
     }
 }
 
-/// The same for messages in rooms, where a subject without a text would be the room's new subject (XEP-0045, section 8.1).
+/// Whether an element is forwarded in room messages, where a subject without a body would change
+/// the room's subject (XEP-0045, section 8.1).
 pub(crate) fn is_allowed_in_room(element: &Element) -> bool {
     is_allowed_in_message(element) && !element.is(ns::CLIENT, "subject")
 }
 
-/// The same for presences.
+/// Whether an element is forwarded in presences.
 pub(crate) fn is_allowed_in_presence(element: &Element) -> bool {
     PRESENCE_NAMESPACES.contains(&element.namespace())
 }
 
-/// Whether one client may ask another this, or answer with it.
+/// Whether an element is forwarded in an IQ request or response between clients.
 pub(crate) fn is_allowed_in_iq(element: &Element) -> bool {
     element.is(ns::CLIENT, "error") || IQ_NAMESPACES.contains(&element.namespace())
 }
 
-/// Those of these elements that are passed on, in an element that only holds them together. Empty if there are none.
+/// Serializes the allowed elements inside a wrapper element. Returns an empty string if there are
+/// none.
 pub(crate) fn pack<'e>(
     elements: impl Iterator<Item = &'e Element>,
     is_allowed: fn(&Element) -> bool,
@@ -111,7 +117,8 @@ pub(crate) fn pack<'e>(
     first.map(|_| wrapper.to_xml()).unwrap_or_default()
 }
 
-/// The elements of a payload. Its sender has vouched for nothing: he may have used a native client.
+/// Returns the allowed elements of a payload. The payload is untrusted, because its sender may have
+/// used a native client.
 pub(crate) fn unpack(
     payload: &str,
     is_allowed: fn(&Element) -> bool,
@@ -138,8 +145,8 @@ mod tests {
         text
     }
 
-    /// Goal: no member of a group can speak for its room, and no user for a server. Method: elements by which they speak, alone and within
-    /// others, and one that nobody knows.
+    /// A group member cannot impersonate the room, nor a user the server. Covers the elements that
+    /// would do so, both at the top level and nested, and an unknown one.
     #[test]
     fn only_allowlisted_elements_pass() {
         let retract = "<retract xmlns='urn:xmpp:message-retract:1' id='1.2'/>";

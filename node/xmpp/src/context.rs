@@ -1,4 +1,5 @@
-//! What all streams of a node share: the addresses of the domain, the way into the node, and the errors for clients.
+//! State shared by all of a node's streams: the domain's addresses, access to the node's services,
+//! and errors for clients.
 
 use std::sync::Arc;
 
@@ -16,14 +17,14 @@ pub(crate) struct Xmpp {
     pub(crate) services: Arc<ServiceHandle>,
 }
 
-/// The condition of an error and its text.
+/// An error condition and its text.
 pub(crate) type Failure = (&'static str, String);
 
-/// The domain of the groups begins like this, before that of the users.
+/// Prefix that turns the users' domain into the MUC domain.
 const MUC_DOMAIN_PREFIX: &str = "groups.";
 
-/// An address in the form in which addresses are compared: letters of the user and the domain have no case, and the domain no dot at its
-/// end (RFC 7622, sections 3.2 and 3.3). The resource stays as it is.
+/// Normalizes a JID for comparison: lowercases the localpart and the domain, and strips a trailing
+/// dot from the domain (RFC 7622, sections 3.2 and 3.3). The resource is left unchanged.
 pub(crate) fn normalize_jid(address: &str) -> String {
     let end = address.find('/').unwrap_or(address.len());
     let (bare, resource) = address.split_at(end);
@@ -31,19 +32,20 @@ pub(crate) fn normalize_jid(address: &str) -> String {
 }
 
 impl Xmpp {
-    /// The domain of all addresses.
+    /// Returns the domain of all addresses.
     pub(crate) fn domain(&self) -> &str {
         &self.services.context.config.xmpp.domain
     }
 
-    /// Bytes of the largest stanza: twice the largest message, because markup and escapes take room.
+    /// Returns the maximum stanza size in bytes: twice the largest message, to allow for markup and
+    /// escaping.
     pub(crate) fn stanza_bytes_max(&self) -> usize {
         const OVERHEAD_BYTES: usize = 16 * 1024;
         let body = self.services.context.config.queue.body_bytes_max as usize;
         2 * body + OVERHEAD_BYTES
     }
 
-    /// The address of a user or a group.
+    /// Returns the JID of a user or a group.
     pub(crate) fn address(&self, user: &str) -> String {
         match user.strip_prefix(GROUP_PREFIX) {
             Some(name) => format!("{name}@{}", self.muc_domain()),
@@ -51,7 +53,7 @@ impl Xmpp {
         }
     }
 
-    /// The domain of the groups.
+    /// Returns the MUC domain, which hosts the groups.
     pub(crate) fn muc_domain(&self) -> String {
         format!("{MUC_DOMAIN_PREFIX}{}", self.domain())
     }
@@ -61,17 +63,18 @@ impl Xmpp {
         format!("upload.{}", self.domain())
     }
 
-    /// The address of a member in a group.
+    /// Returns the occupant JID of a group member.
     pub(crate) fn occupant(&self, group: &str, user: &str) -> String {
         format!("{}/{}", self.address(group), nickname(user))
     }
 
-    /// The address of a user's device.
+    /// Returns the full JID of a user's device.
     pub(crate) fn device_address(&self, user: &str, device: u32) -> String {
         format!("{}/{device}", self.address(user))
     }
 
-    /// The user or group with this address, or the condition of the error for the client (RFC 6120, section 8.3.3).
+    /// Resolves a JID to a user or group, or returns the error condition for the client (RFC 6120,
+    /// section 8.3.3).
     pub(crate) fn parse_jid(&self, address: &str) -> Result<UserId, &'static str> {
         let address = normalize_jid(address);
         let bare = address.split_once('/').map_or(&*address, |(bare, _)| bare);
@@ -89,7 +92,7 @@ impl Xmpp {
         }
     }
 
-    /// The server's header of a stream.
+    /// Returns the server's stream header.
     pub(crate) fn stream_header(&self) -> Element {
         Element::new(ns::STREAMS, "stream")
             .with("from", self.domain())
@@ -119,12 +122,13 @@ pub(crate) fn to_failure(error: Error) -> Failure {
     (condition, error.message)
 }
 
-/// A member's nickname: the phone number without its plus, which Converse.js cannot handle there.
+/// Returns a member's nickname: the phone number without its plus sign, which Converse.js cannot
+/// handle in nicknames.
 pub(crate) fn nickname(user: &str) -> &str {
     user.strip_prefix('+').unwrap_or(user)
 }
 
-/// The member with this nickname.
+/// Returns the member with this nickname.
 pub(crate) fn member_from_nickname(nickname: &str) -> Option<UserId> {
     let phone = UserId::parse(&format!("+{nickname}"));
     phone.or_else(|_| UserId::parse(nickname)).ok()

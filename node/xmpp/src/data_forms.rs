@@ -3,7 +3,7 @@
 use crate::ns;
 use crate::xml::Element;
 
-/// A form of this type (`form` or `result`), whose first field is its `FORM_TYPE`.
+/// Builds a form of this type (`form` or `result`). The first field must be its `FORM_TYPE`.
 pub(crate) fn form<'a>(
     kind: &str,
     fields: impl IntoIterator<Item = (&'static str, &'a str)>,
@@ -12,7 +12,7 @@ pub(crate) fn form<'a>(
         let field = Element::new(ns::FORMS, "field")
             .with("var", name)
             .with_child(Element::new(ns::FORMS, "value").with_text(value));
-        // Clients ignore a form whose type is not hidden (XEP-0068, section 4.3).
+        // Clients ignore a form whose `FORM_TYPE` is not hidden (XEP-0068, section 4.3).
         match name {
             "FORM_TYPE" => field.with("type", "hidden"),
             _ => field,
@@ -23,7 +23,7 @@ pub(crate) fn form<'a>(
         .with_children(fields)
 }
 
-/// The fields of a form, each with its first value.
+/// Returns a form's fields, each with its first value.
 pub(crate) fn fields(form: &Element) -> impl Iterator<Item = (&str, String)> {
     form.children().map(|field| {
         let value = field.child(ns::FORMS, "value").map(Element::text);

@@ -1,4 +1,4 @@
-//! Reads any bytes as a client's stream, and translates its messages.
+//! Fuzz target that parses arbitrary bytes as a client's stream and translates its messages.
 
 use bytes::BytesMut;
 use roost_proto::v1::{Envelope, Reference};
@@ -10,10 +10,10 @@ use crate::{iq, messages, xml};
 
 const BYTES_MAX: usize = 4096;
 
-/// Reads a stream. Its messages arrive at another client as well-formed XML.
+/// Parses a stream, and checks that its messages would reach another client as well-formed XML.
 ///
 /// # Panics
-/// When a message cannot be read by the other client.
+/// Panics if the other client could not parse a message.
 pub fn xmpp_stream(input: &[u8]) {
     let (mut reader, mut input) = (Reader::for_stream(BYTES_MAX), BytesMut::from(input));
     while let Ok(Some(item)) = reader.next(&mut input) {
@@ -21,7 +21,11 @@ pub fn xmpp_stream(input: &[u8]) {
             continue;
         };
         let reparsed = xml::parse(&element.to_xml(), usize::MAX);
-        assert_eq!(reparsed.as_ref(), Ok(&element), "an element changes");
+        assert_eq!(
+            reparsed.as_ref(),
+            Ok(&element),
+            "an element did not survive a round trip"
+        );
         if let Some(request) = element.children().next().filter(|_| element.name() == "iq") {
             for target in [
                 IqTarget::Account,
@@ -50,7 +54,7 @@ pub fn xmpp_stream(input: &[u8]) {
     }
 }
 
-/// Valid inputs.
+/// Returns valid seed inputs.
 #[must_use]
 pub fn xmpp_streams() -> Vec<Vec<u8>> {
     const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' version='1.0' xmlns='jabber:client' \

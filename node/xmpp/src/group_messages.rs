@@ -1,10 +1,10 @@
-//! The groups of a client, and their messages on the way to it.
+//! Tracks a client's groups and orders the group messages that it receives.
 //!
-//! A message of a group may have to wait, and holds up nothing else meanwhile:
+//! A group message may be held back, without blocking anything else:
 //!
-//! - until the client has entered the group's room, because it would drop the message otherwise;
-//! - until the messages before it have come. Apps show a room in the order in which its messages come, and the client's own messages come
-//!   back another way than those of others.
+//! - until the client has joined the group's room, because it would otherwise drop the message;
+//! - until the preceding messages have arrived. Clients display a room in arrival order, and the
+//!   client's own messages come back by a different path than other members' messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,25 +14,26 @@ use roost_client::Incoming;
 use roost_proto::v1::{Cursor, Envelope};
 use tokio::time::Instant;
 
-/// So long messages wait for a client that has not entered their room.
+/// Time for which group messages are held until the client joins their room.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// So long a message waits for those before it. Some never come, for instance because the user's queue was full.
+/// Time for which a message waits for its predecessors. Some never arrive, for example because the
+/// user's queue was full.
 const REORDER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a client sees a group.
+/// A client's state in a group's room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RoomState {
-    /// It has entered the room.
+    /// The client has joined the room.
     Joined,
-    /// It has not, although there are messages. It gets them as messages of single people.
+    /// The client has not joined although there are messages. It receives them as direct messages.
     NotJoined,
 }
 
-/// A message whose turn has come.
+/// A message that is released to the client once it is its turn.
 #[derive(Debug)]
 pub(crate) enum GroupMessage {
-    /// An entry of the queue.
+    /// A queue entry.
     Entry(Box<Incoming>),
     /// A message that the client has sent.
     Own(Box<Envelope>),
@@ -41,17 +42,17 @@ pub(crate) enum GroupMessage {
 #[derive(Debug, Default)]
 struct GroupState {
     room: Option<RoomState>,
-    /// Everything up to this place has come, as far as it comes at all.
+    /// Every message up to this seq has arrived or never will.
     newest_seq: u64,
-    /// Messages of the client whose places are not known yet.
+    /// Number of the client's messages whose seqs are not known yet.
     pending_sends: usize,
 }
 
-/// The groups that a client has entered or got messages from.
+/// The groups that a client has joined or received messages from.
 #[derive(Debug, Default)]
 pub(crate) struct GroupSequencer {
     groups: BTreeMap<String, GroupState>,
-    /// By group and place, each with the end of its time.
+    /// Held messages by group and seq, each with its deadline.
     held: BTreeMap<(String, u64), (Instant, GroupMessage)>,
 }
 
@@ -64,24 +65,24 @@ impl GroupSequencer {
         self.groups.entry(group.to_owned()).or_default()
     }
 
-    /// The client has entered the group's room, when `newest` was the last place of the group.
+    /// Records that the client joined the group's room when the group's last seq was `newest_seq`.
     pub(crate) fn join(&mut self, group: &str, newest_seq: u64) {
         let state = self.state_mut(group);
         state.room = Some(RoomState::Joined);
         state.newest_seq = state.newest_seq.max(newest_seq);
     }
 
-    /// The client has left the room, or the user the group.
+    /// Records that the client left the room, or that the user left the group.
     pub(crate) fn leave(&mut self, group: &str) {
         self.state_mut(group).room = None;
     }
 
-    /// The client sends a message to the group.
+    /// Records that the client is sending a message to the group.
     pub(crate) fn record_send(&mut self, group: &str) {
         self.state_mut(group).pending_sends += 1;
     }
 
-    /// The group has accepted a message of the client, or rejected it.
+    /// Records that the group accepted or rejected one of the client's messages.
     pub(crate) fn record_response(
         &mut self,
         group: &str,
@@ -99,7 +100,7 @@ impl GroupSequencer {
         }
     }
 
-    /// Takes an entry of the queue. Returns it if it need not wait.
+    /// Accepts a queue entry. Returns it if it does not need to be held.
     pub(crate) fn push(&mut self, incoming: Incoming, now: Instant) -> Option<Incoming> {
         let Some((group, position)) = group_ref(&incoming) else {
             return Some(incoming);
@@ -108,7 +109,7 @@ impl GroupSequencer {
         let state = self.state_mut(&group);
         state.newest_seq = state.newest_seq.max(position);
         if matches!(incoming, Incoming::Notice(_)) {
-            // It may tell the client that there is such a room.
+            // A notice may be how the client learns that the room exists.
             return Some(incoming);
         }
         let deadline = match state.room {
@@ -120,11 +121,12 @@ impl GroupSequencer {
         None
     }
 
-    /// The next message whose turn has come. `is_behind`: the queue had entries at the begin of the stream that have not come yet.
+    /// Removes and returns the next message that is ready. `is_behind`: entries that were queued
+    /// when the stream began have not all arrived yet.
     pub(crate) fn pop_ready(&mut self, now: Instant, is_behind: bool) -> Option<GroupMessage> {
         let (mut previous_group, mut key) = (None, None);
         for ((group, seq), (deadline, message)) in &self.held {
-            // Of each group only the first one can have its turn.
+            // Only the first message of each group can be ready.
             let is_first = previous_group.replace(group) != Some(group);
             let state = self.groups.get(group);
             let is_ready = state.is_none_or(|state| state.is_ready(*seq, message, is_behind));
@@ -141,14 +143,14 @@ impl GroupSequencer {
         Some(message)
     }
 
-    /// When the time of the next waiting message is over.
+    /// Returns the earliest deadline of the held messages.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.held.values().map(|(deadline, _)| *deadline).min()
     }
 }
 
 impl GroupState {
-    /// Whether it is the turn of the group's first waiting message. Entries of the queue come in the order of the group.
+    /// Whether the group's first held message is ready. Queue entries arrive in group order.
     fn is_ready(&self, seq: u64, message: &GroupMessage, is_behind: bool) -> bool {
         match (self.room, message) {
             (None, _) => false,
@@ -161,7 +163,7 @@ impl GroupState {
     }
 }
 
-/// The group that an entry comes from, and the entry's place there.
+/// Returns the group that an entry comes from, and its message ref in that group.
 fn group_ref(incoming: &Incoming) -> Option<(&str, Cursor)> {
     let (group, envelope) = match incoming {
         Incoming::Delivery(entry) | Incoming::Notice(entry) => {
@@ -200,7 +202,7 @@ mod tests {
         })
     }
 
-    /// The places of the messages whose turn has come, with a minus for own ones.
+    /// Returns the seqs of the ready messages, with a minus sign for the client's own.
     fn drain_ready(groups: &mut GroupSequencer, now: Instant) -> String {
         let next = std::iter::from_fn(|| groups.pop_ready(now, false));
         let seqs = next.map(|message| match message {
@@ -212,7 +214,8 @@ mod tests {
         seqs.collect::<Vec<_>>().join(" ")
     }
 
-    /// Goal: a client that enters no rooms gets other messages at once, and those of all groups after one time limit.
+    /// A client that joins no rooms receives other messages immediately, and the messages of all
+    /// groups after a single timeout.
     #[test]
     fn groups_wait_for_join_concurrently() {
         let (mut groups, now) = (GroupSequencer::default(), Instant::now());
@@ -231,8 +234,8 @@ mod tests {
         assert_eq!(drain_ready(&mut groups, now), "3");
     }
 
-    /// Goal: everybody sees the messages of a group in the same order. Method: own messages are answered before earlier ones of others
-    /// come, and after later ones.
+    /// All members see a group's messages in the same order, even if the responses to their own
+    /// messages arrive before earlier messages from others, or after later ones.
     #[test]
     fn own_messages_are_ordered_among_others() {
         let (mut groups, now) = (GroupSequencer::default(), Instant::now());
@@ -250,13 +253,13 @@ mod tests {
         assert_eq!(
             drain_ready(&mut groups, now),
             "",
-            "an own one may be before them"
+            "a pending own message may precede them"
         );
         groups.record_response("group.a", own(8), now);
         assert_eq!(drain_ready(&mut groups, now), "6 -7 -8 9");
     }
 
-    /// Goal: a message that never comes holds up nothing for long.
+    /// A message that never arrives blocks the others only briefly.
     #[test]
     fn wait_for_missing_message_times_out() {
         let (mut groups, now) = (GroupSequencer::default(), Instant::now());

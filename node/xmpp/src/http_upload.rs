@@ -1,5 +1,6 @@
-//! Files of XMPP clients, which upload and download without a login, at links (XEP-0363); and the files of native clients, which they
-//! see as such links (XEP-0066 and 0447). Native clients see the files of XMPP clients as their own.
+//! Files for XMPP clients, which upload and download through links without logging in (XEP-0363).
+//! They see native clients' files as such links (XEP-0066 and 0447), and native clients see their
+//! files as native ones.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -29,7 +30,7 @@ pub(crate) fn service_info(bytes_max: u64) -> Element {
         .with_child(data_forms::form("result", limits))
 }
 
-/// Names a place for a new file.
+/// Allocates an upload slot for a new file.
 pub(crate) async fn create_slot(
     xmpp: &Xmpp,
     identity: &Identity,
@@ -41,7 +42,7 @@ pub(crate) async fn create_slot(
     })?;
     let field = |name| request.attribute(name).unwrap_or_default();
     let size = field("size").parse().map_err(|_| {
-        let reason = "the request needs a size";
+        let reason = "the request must specify a size";
         ("bad-request", reason.to_owned())
     })?;
     let new_file = NewFile {
@@ -49,7 +50,8 @@ pub(crate) async fn create_slot(
         media_type: field("content-type").to_owned(),
         ..NewFile::default()
     };
-    // The app may keep no copy, but show the link. So its device has not released the file, as a native one would have.
+    // The client may display the link without keeping a copy, so unlike a native device it does not
+    // count as having released the file.
     let id = media
         .begin_link_upload(identity, new_file)
         .await
@@ -64,8 +66,9 @@ pub(crate) async fn create_slot(
         .with_child(url_element("get", Purpose::Download)))
 }
 
-/// Adds what native clients need to a message that links to an upload of its sender, and lets the recipient read the file. If that is
-/// not possible, for instance because the file was sent to somebody else before, native clients show the link.
+/// If a message links to one of its sender's uploads, adds the metadata that native clients need
+/// and grants the recipient access to the file. If that fails, for example because the file was
+/// already sent to someone else, native clients show the link.
 pub(crate) async fn attach_file(
     xmpp: &Xmpp,
     identity: &Identity,
@@ -77,7 +80,7 @@ pub(crate) async fn attach_file(
     let Some(link) = link.and_then(|link| link.child(ns::OUT_OF_BAND, "url")) else {
         return outgoing;
     };
-    // Boxed, because most messages need none of its room.
+    // Boxed, because most messages never need this large future.
     let sharing = Box::pin(share_upload(xmpp, identity, to, message, link.text()));
     let Some(file) = sharing.await else {
         return outgoing;
@@ -125,7 +128,8 @@ async fn share_upload(
     })
 }
 
-/// A message with a file as XMPP clients know it: a link, which they show as a picture. `None` for other messages.
+/// Converts a file message to the form that XMPP clients understand: a link, which they display as
+/// an image. Returns `None` for other messages.
 pub(crate) fn as_link_message(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
     if envelope.kind() != Kind::File || envelope.is_redacted {
         return None;
@@ -138,7 +142,7 @@ pub(crate) fn as_link_message(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelo
         .with_child(Element::new(ns::OUT_OF_BAND, "url").with_text(&*url));
     let file_sharing = file_sharing_element(&file, &url);
     let stanza = Stanza {
-        // Clients show the picture only if there is no other text.
+        // Clients display the image only if there is no other text.
         text: if file.caption.is_empty() {
             url
         } else {
@@ -157,7 +161,8 @@ pub(crate) fn as_link_message(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelo
     })
 }
 
-/// What a link leads to (XEP-0447). Not as in XEP-0385, whose element Converse.js takes for a mention of somebody.
+/// Describes a linked file (XEP-0447). XEP-0385 is not used, because Converse.js mistakes its
+/// element for a mention.
 fn file_sharing_element(file: &File, url: &str) -> Element {
     let field = |name, text: &str| Element::new(ns::FILE, name).with_text(text);
     let hash = Element::new(ns::HASHES, "hash")

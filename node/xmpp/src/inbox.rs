@@ -1,4 +1,4 @@
-//! What a client sees of the user's queue, and of the signals of other people.
+//! Translates the user's queue and other users' ephemeral events into stanzas for a client.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,25 +18,25 @@ use crate::message_ids::{MessageIdMap, format_stanza_id};
 use crate::xml::Element;
 use crate::{allowlist, http_upload, messages, muc, ns, pubsub, relations, roster, xml};
 
-/// Received messages that the client can mark as read one by one.
+/// Maximum number of received messages that the client can mark as read individually.
 const READABLE_MAX: usize = 256;
 
-/// Translates for one stream.
+/// Translates incoming entries for one stream.
 pub(crate) struct Inbox {
     xmpp: Arc<Xmpp>,
-    /// The address of the account.
+    /// The account's JID.
     pub(crate) bare_jid: String,
-    /// The address of the stream.
+    /// The stream's JID.
     pub(crate) full_jid: String,
-    /// Whether the client wants copies of what the user's other devices send.
+    /// Whether the client wants carbons of what the user's other devices send.
     pub(crate) has_carbons: bool,
-    /// Whether the client has asked whom the user has blocked, and is told of changes.
+    /// Whether the client has requested the blocklist, and is therefore notified of changes.
     pub(crate) wants_block_pushes: bool,
     pub(crate) groups: GroupSequencer,
     pub(crate) message_ids: MessageIdMap,
     user: UserId,
     device: u32,
-    /// What the device had acknowledged before this stream.
+    /// The cursor that the device had acknowledged before this stream.
     start_cursor: Cursor,
     readable: VecDeque<ReadableMessage>,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Inbox {
 /// A received message that the client can mark as read.
 struct ReadableMessage {
     source: MessageSource,
-    /// The ids that clients name it by.
+    /// The ids by which clients refer to it.
     ids: [String; 2],
     cursor: Cursor,
 }
@@ -67,7 +67,7 @@ impl Inbox {
         }
     }
 
-    /// The stanzas for an entry of the queue. Some entries need none.
+    /// Returns the stanzas for a queue entry. Some entries produce none.
     pub(crate) fn stanzas(&mut self, incoming: &Incoming) -> Vec<Element> {
         match incoming {
             Incoming::Delivery(delivery) => self.message(delivery).into_iter().collect(),
@@ -83,7 +83,7 @@ impl Inbox {
             }
             Incoming::Skipped { first, last, .. } => {
                 let count = last - first + 1;
-                let reason = "they have expired, or the queue was full and another device has them";
+                let reason = "they expired, or the queue was full and another device has them";
                 vec![self.server_message(&if count < LOST_RANGE_MIN {
                     format!("{count} messages or calls are missing: {reason}")
                 } else {
@@ -132,7 +132,8 @@ impl Inbox {
         ))
     }
 
-    /// The stanza for a message that the user has sent to a group. `None` if the client has not entered the group's room.
+    /// Returns the stanza for a message that the user sent to a group, or `None` if the client has
+    /// not joined the group's room.
     pub(crate) fn own_group_message(&mut self, envelope: &Envelope) -> Option<Element> {
         let group = envelope.to.clone();
         if self.groups.room(&group) != Some(RoomState::Joined) {
@@ -178,7 +179,8 @@ impl Inbox {
         ))
     }
 
-    /// The message at this place of the chat with a user or group, with its file and its reference. `None` if it has nothing to show.
+    /// Translates the message at `message_ref` in the chat with a user or group, including its file
+    /// and its reference. Returns `None` if it has nothing to display.
     fn translate(
         &mut self,
         envelope: &Envelope,
@@ -224,8 +226,8 @@ impl Inbox {
         }
     }
 
-    /// The stanzas for a change of a group: for a client in its room the change itself, and for new and former members a change of
-    /// their bookmarks.
+    /// Returns the stanzas for a group change: the change itself for a client in the room, and a
+    /// bookmark update for new and former members.
     fn room_changed(&mut self, changed: &GroupNotice) -> Vec<Element> {
         let (group, own) = (&changed.group, self.user.as_str());
         let includes_user = |users: &[String]| users.iter().any(|user| user == own);
@@ -250,7 +252,7 @@ impl Inbox {
         stanzas
     }
 
-    /// A message of the server itself.
+    /// Returns a message from the server itself.
     fn server_message(&self, text: &str) -> Element {
         Element::new(ns::CLIENT, "message")
             .with("type", "chat")
@@ -259,12 +261,13 @@ impl Inbox {
             .with_child(Element::new(ns::CLIENT, "body").with_text(text))
     }
 
-    /// The message of a user or group that clients name by this id: where it came from, and its place in the queue.
+    /// Finds the message from a user or group that clients refer to by this id. Returns its source
+    /// and its cursor in the queue.
     pub(crate) fn find_readable(&self, from: &str, id: &str) -> (MessageSource, Cursor) {
         let mut readable = self.readable.iter().rev();
         let readable =
             readable.find(|it| it.source.name() == from && it.ids.iter().any(|it| it == id));
-        // An unknown message came before this stream, or long ago.
+        // An unknown message arrived before this stream, or long ago.
         readable.map_or((from.into(), self.start_cursor), |it| {
             (it.source.clone(), it.cursor)
         })
@@ -275,12 +278,12 @@ fn decode_notice(envelope: &Envelope) -> Option<notice::Notice> {
     Notice::decode(envelope.body.clone()).ok()?.notice
 }
 
-/// What an entry changes between the user and another person.
+/// A change that an entry makes to the relationship between the user and a peer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ContactChange {
-    /// This person now shows the user when he is online.
+    /// This peer now shares their presence with the user.
     Allowed(String),
-    /// The user has blocked this person, or no longer.
+    /// The user has blocked or unblocked this peer.
     Blocked(String, bool),
 }
 
@@ -301,7 +304,7 @@ pub(crate) fn contact_change(incoming: &Incoming) -> Option<ContactChange> {
     }
 }
 
-/// A presence as a client sends it (RFC 6121, section 4.7).
+/// Parses a presence stanza from a client (RFC 6121, section 4.7).
 pub(crate) fn parse_presence(stanza: &Element) -> Presence {
     let text = |name| stanza.child(ns::CLIENT, name).map(Element::text);
     let update = stanza.child(ns::VCARD_UPDATE, "x");
@@ -315,7 +318,7 @@ pub(crate) fn parse_presence(stanza: &Element) -> Presence {
     }
 }
 
-/// A presence as another client sees it.
+/// Builds the presence stanza that another client receives.
 pub(crate) fn presence_stanza(presence: &Presence, from: &str, to: &str) -> Element {
     let mut stanza = Element::new(ns::CLIENT, "presence")
         .with("from", from)
@@ -339,11 +342,12 @@ pub(crate) fn presence_stanza(presence: &Presence, from: &str, to: &str) -> Elem
         ))
 }
 
-/// Bytes of the elements in another person's presence.
+/// Maximum size of the elements in another user's presence, in bytes.
 const PRESENCE_BYTES_MAX: usize = 4096;
 
-/// A query of another client, or its answer, for the client with the address `to` (RFC 6120, section 10.5.4). `None` if it is
-/// neither, or asks what clients may not ask each other. `bytes_max` bounds what the other client may have sent.
+/// Builds the stanza that relays another client's IQ request or response to the client at `to` (RFC
+/// 6120, section 10.5.4). Returns `None` if it is not an IQ, or contains elements that clients may
+/// not exchange. `bytes_max` limits the size of the other client's input.
 pub(crate) fn relayed_iq(text: &str, from: &str, to: &str, bytes_max: usize) -> Option<Element> {
     let stanza = xml::parse(text, bytes_max).ok()?;
     let (kind, id) = (stanza.attribute("type")?, stanza.attribute("id")?);
@@ -387,7 +391,7 @@ mod tests {
         );
     }
 
-    /// Goal: no client can speak for another one, or send anything but a query.
+    /// A client cannot impersonate another one, or send anything other than an IQ.
     #[test]
     fn relayed_iq_carries_real_sender() {
         let text = "<iq xmlns='jabber:client' type='get' id='1' from='forged' to='x'><ping xmlns='urn:xmpp:ping'/></iq>";

@@ -1,4 +1,4 @@
-//! Questions that clients ask the server (RFC 6120, section 8.2.3).
+//! IQ requests from clients to the server (RFC 6120, section 8.2.3).
 
 use roost_messaging::accounts::Identity;
 
@@ -9,7 +9,7 @@ use crate::roster::RosterRequest;
 use crate::xml::Element;
 use crate::{http_upload, muc, ns, pubsub, roster};
 
-/// What the server supports, for XEP-0030.
+/// Features that the server advertises (XEP-0030).
 const FEATURES: [&str; 9] = [
     ns::BLOCKING,
     ns::CARBONS,
@@ -22,7 +22,7 @@ const FEATURES: [&str; 9] = [
     ns::RECEIPTS,
 ];
 
-/// What an account supports besides: the parts of XEP-0060 that personal events need.
+/// Additional features of an account: the parts of XEP-0060 that personal eventing needs.
 const PUBSUB_FEATURES: [&str; 13] = [
     "access-open",
     "access-presence",
@@ -39,14 +39,14 @@ const PUBSUB_FEATURES: [&str; 13] = [
     "retrieve-items",
 ];
 
-/// Whom a question is for.
+/// The entity that an IQ is addressed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IqTarget<'a> {
-    /// The server itself, whose services have these domains.
+    /// The server itself, with the domains of its services.
     Server(&'a [String]),
-    /// The upload service, which takes files of up to this many bytes.
+    /// The upload service, with its maximum file size in bytes.
     Uploads(u64),
-    /// The service that holds the groups.
+    /// The MUC service, which hosts the groups.
     Rooms,
     /// The group with this address.
     Room(&'a str),
@@ -56,32 +56,32 @@ pub(crate) enum IqTarget<'a> {
     Other(&'a str),
 }
 
-/// What a question does or asks for.
+/// The action that an IQ requires.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum IqAction {
-    /// Answer with this content.
+    /// Respond with this payload.
     Respond(Option<Element>),
-    /// Turn copies of the user's own messages on or off (XEP-0280).
+    /// Enable or disable message carbons (XEP-0280).
     Carbons(bool),
-    /// Ask the cluster.
+    /// Send a request to the cluster.
     Cluster(ClusterRequest),
 }
 
-/// A question that the cluster answers.
+/// A request that the cluster handles.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ClusterRequest {
     Roster(RosterRequest),
-    /// What the user or others publish.
+    /// A request for items that the user or others have published.
     Pubsub(PubsubRequest),
-    /// A question to the room with this address.
+    /// A request to the room with this address.
     Room(String, RoomRequest),
-    /// The rooms of the user.
+    /// A request for the user's rooms.
     Rooms,
-    /// A place for a file (XEP-0363).
+    /// A request for an upload slot (XEP-0363).
     Slot(Element),
 }
 
-/// Reads the content of a question. `None` if the server does not know it.
+/// Parses an IQ's payload. Returns `None` if the server does not support it.
 pub(crate) fn parse(
     payload: &Element,
     kind: &str,
@@ -129,7 +129,7 @@ pub(crate) fn parse(
             ("get", ns::LAST_ACTIVITY, "query") => {
                 Some(roster_action(RosterRequest::LastSeen(address)))
             }
-            // Says nothing about whether there is such an account.
+            // Does not reveal whether the account exists.
             ("get", ns::DISCO_INFO, "query") if payload.attribute("node").is_none() => {
                 Some(IqAction::Respond(Some(disco_info(target))))
             }
@@ -181,7 +181,7 @@ fn pubsub_action(request: PubsubRequest) -> IqAction {
     IqAction::Cluster(ClusterRequest::Pubsub(request))
 }
 
-/// Carries a question out, and returns the content of the answer.
+/// Executes a request and returns the payload of the response.
 pub(crate) async fn handle(
     xmpp: &Xmpp,
     identity: &Identity,
@@ -220,7 +220,7 @@ fn disco_info(target: IqTarget<'_>) -> Element {
         .with_child(identity("pubsub", "pep"))
         .with_children(features)
         .with_child(feature(ns::PUBSUB.to_owned()))
-        // Clients of the older format see the same rooms.
+        // Clients that use the older bookmark format see the same rooms.
         .with_child(feature(format!("{}#compat", ns::BOOKMARKS)))
         .with_children(pubsub_features)
 }

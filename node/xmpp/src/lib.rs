@@ -1,24 +1,30 @@
-//! XMPP (RFC 6120 and 6121): apps that exist send and receive over the same queues as native clients.
+//! XMPP (RFC 6120 and 6121): lets existing XMPP clients send and receive through the same queues as
+//! native clients.
 //!
-//! [`server`] accepts a client and takes it through three steps:
+//! [`server`] accepts a connection and takes it through three stages:
 //!
-//! 1. [`transport`]: bytes become elements, over TCP or WebSocket. [`xml`] reads and writes them.
-//! 2. [`login`]: features, SASL ([`scram`]), and the resource.
-//! 3. [`stream`]: a client of `roost-client` runs the device's session within this process. It numbers and retries messages,
-//!    which XMPP clients cannot.
+//! 1. [`transport`]: decodes bytes into elements, over TCP or WebSocket. [`xml`] parses and
+//!    serializes them.
+//! 2. [`login`]: stream features, SASL ([`scram`]) and resource binding.
+//! 3. [`stream`]: an in-process `roost-client` runs the device's session. It numbers and retries
+//!    messages, which XMPP clients cannot do.
 //!
-//! What a stream uses:
+//! A stream uses these modules:
 //!
-//! - [`context`] knows the addresses of the domain, and the way into the node.
-//! - [`messages`] translates between stanzas and envelopes, and [`inbox`] what comes from the user's queue and from other
-//!   people. [`allowlist`] lists what clients may send each other, and [`http_upload`] turns files into links.
-//! - [`relations`] translates replies, reactions, edits and deletions, and [`message_ids`] finds the message that they are about.
-//! - [`iq`] reads questions to the server. [`roster`] answers those about contacts, [`pubsub`] those about what users
-//!   publish, and [`muc`] those about groups. [`vcard`] and [`data_forms`] are parts of the answers.
-//! - [`pending_stanzas`] counts the client's stanzas that have an outcome, and [`unacked`] what the client has not acknowledged
-//!   (XEP-0198). [`receipts`] waits for receipts. [`group_messages`] puts the messages of groups in order.
+//! - [`context`] provides the domain's addresses and access to the node's services.
+//! - [`messages`] translates between stanzas and envelopes, and [`inbox`] translates queue entries
+//!   and other users' events. [`allowlist`] lists what clients may send each other, and
+//!   [`http_upload`] turns files into links.
+//! - [`relations`] translates replies, reactions, edits and deletions, and [`message_ids`] finds
+//!   the message that they refer to.
+//! - [`iq`] parses IQ requests to the server. [`roster`] handles those for contacts, [`pubsub`]
+//!   those for published items, and [`muc`] those for groups. [`vcard`] and [`data_forms`] build
+//!   parts of the responses.
+//! - [`pending_stanzas`] counts the client's stanzas that have an outcome, and [`unacked`] tracks
+//!   what the client has not acknowledged (XEP-0198). [`receipts`] waits for receipts.
+//!   [`group_messages`] orders group messages.
 //!
-//! `docs/XMPP.md` lists what is supported.
+//! `docs/XMPP.md` lists the supported features.
 
 mod allowlist;
 mod context;

@@ -1,4 +1,5 @@
-//! The beginning of a stream: features, SASL (PLAIN of RFC 4616, and SCRAM), and the resource (RFC 6120, sections 4, 6 and 7).
+//! Stream negotiation: features, SASL (PLAIN from RFC 4616, and SCRAM) and resource binding (RFC
+//! 6120, sections 4, 6 and 7).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -17,28 +18,28 @@ use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::xml::{Element, Item};
 
-/// Passwords that a client may try on one stream.
+/// Maximum number of password attempts per stream.
 const ATTEMPTS_MAX: usize = 3;
 
 const PLAIN: &str = "PLAIN";
 const SCRAM: &str = "SCRAM-SHA-256";
 
-/// A device that has logged in.
+/// An authenticated device.
 pub(crate) struct Login {
     pub(crate) identity: Identity,
     /// The device's key, for its session.
     pub(crate) key: Bytes,
-    /// What the device had acknowledged before.
+    /// The cursor that the device has already acknowledged.
     pub(crate) cursor: Cursor,
     /// The last entry in the user's queue.
     pub(crate) newest: Cursor,
 }
 
-/// The condition of a failed login, and its text.
+/// The SASL condition of a failed login, and its text.
 type SaslFailure = (&'static str, &'static str);
 
-/// Logs a device in with its password, and offers what may follow: a resource, or a stream to resume. `first` is the client's answer
-/// to the features, if they were offered already.
+/// Authenticates a device by password, and then offers resource binding and stream resumption.
+/// `first` is the client's response to the features, if they have already been offered.
 pub(crate) async fn log_in(
     xmpp: &Xmpp,
     wire: &mut impl Transport,
@@ -55,7 +56,7 @@ pub(crate) async fn log_in(
     let optional = Element::new(ns::SESSION, "optional");
     let features = [
         Element::new(ns::BIND, "bind"),
-        // Older clients ask for a session (RFC 3921, section 3). It has no meaning any more.
+        // Older clients request session establishment (RFC 3921, section 3), which is now a no-op.
         Element::new(ns::SESSION, "session").with_child(optional),
         Element::new(ns::SM, "sm"),
         Element::new(ns::ROSTER_VERSIONS, "ver"),
@@ -65,21 +66,21 @@ pub(crate) async fn log_in(
     Ok(login)
 }
 
-/// The ways to log in, the best one first.
+/// Returns the SASL mechanisms in order of preference.
 pub(crate) fn mechanisms() -> Element {
     let names = [SCRAM, PLAIN];
     let names = names.map(|name| Element::new(ns::SASL, "mechanism").with_text(name));
     Element::new(ns::SASL, "mechanisms").with_children(names)
 }
 
-/// Answers the header of a stream, and offers features.
+/// Responds to a stream header and offers features.
 pub(crate) async fn offer_features(
     xmpp: &Xmpp,
     wire: &mut impl Transport,
     features: impl IntoIterator<Item = Element>,
 ) -> Result<(), CloseReason> {
     let header = wire.next(true).await;
-    // An error stands in a stream, too.
+    // Even an error must be sent inside a stream.
     wire.write_header(xmpp.stream_header());
     let Item::Header(header) = header? else {
         return Err(CloseReason::error(
@@ -90,7 +91,7 @@ pub(crate) async fn offer_features(
     if !header.is(ns::STREAMS, "stream") && !header.is(ns::FRAMING, "open") {
         return Err(CloseReason::error(
             "invalid-namespace",
-            "this is not a stream of XMPP",
+            "this is not an XMPP stream",
         ));
     }
     if header
@@ -110,13 +111,13 @@ pub(crate) async fn next_element(wire: &mut impl Transport) -> Result<Element, C
         Item::End => Err(CloseReason::Closed),
         Item::Header(_) => Err(CloseReason::error(
             "not-well-formed",
-            "a header within a stream",
+            "unexpected stream header",
         )),
         Item::TooLarge(_) => Err(CloseReason::error("policy-violation", "log in first")),
     }
 }
 
-/// Checks passwords until one is right.
+/// Runs SASL attempts until one succeeds.
 async fn authenticate(
     xmpp: &Xmpp,
     wire: &mut impl Transport,
@@ -185,12 +186,12 @@ async fn plain(
     auth: &Element,
 ) -> Result<SaslResult, CloseReason> {
     let text = match decode_step(auth) {
-        // The client waits for the server's turn (RFC 6120, section 6.4.2).
+        // The client is waiting for an empty challenge (RFC 6120, section 6.4.2).
         Some(text) if text.is_empty() => send_challenge(wire, "").await?,
         text => text,
     };
     let credential = text.and_then(|text| parse_plain(&text, xmpp.domain()));
-    let malformed = ("malformed-request", "the text is no user and password");
+    let malformed = ("malformed-request", "malformed PLAIN message");
     Ok(credential
         .map(|parsed| (parsed, String::new()))
         .ok_or(malformed))
@@ -203,7 +204,7 @@ async fn scram(
     connection: &Connection,
     auth: &Element,
 ) -> Result<SaslResult, CloseReason> {
-    let malformed = ("malformed-request", "the text is no message of SCRAM");
+    let malformed = ("malformed-request", "malformed SCRAM message");
     let Some(first) = decode_step(auth).and_then(|text| ClientFirst::parse(&text)) else {
         return Ok(Err(malformed));
     };
@@ -215,11 +216,16 @@ async fn scram(
     let devices = accounts.devices_with_password(connection, &user).await;
     let devices = match devices {
         Ok(devices) => devices,
-        Err(error) => return Ok(Err((sasl_condition(&error), "the cluster does not answer"))),
+        Err(error) => {
+            return Ok(Err((
+                sasl_condition(&error),
+                "the cluster is not responding",
+            )));
+        }
     };
     let (device, key, response) = match challenge.verify(&last, &devices) {
         Some(proof) => (proof.device, proof.key, proof.server_final),
-        // The login fails with this random key, and counts as one with a wrong key.
+        // The login fails with this random key, and counts as a wrong-key attempt.
         None => (0, rand::random(), String::new()),
     };
     let credential = Credential {
@@ -230,7 +236,8 @@ async fn scram(
     Ok(Ok((credential, response)))
 }
 
-/// Sends a challenge and returns the client's response. `None` if the client has sent something else.
+/// Sends a challenge and returns the client's response, or `None` if the client sent something
+/// else.
 async fn send_challenge(
     wire: &mut impl Transport,
     challenge: &str,
@@ -241,7 +248,7 @@ async fn send_challenge(
     Ok(is_response.then(|| decode_step(&response)).flatten())
 }
 
-/// The text of a step, which is sent in base64; "=" stands for an empty one.
+/// Decodes the base64 text of a SASL step, where "=" stands for an empty one.
 fn decode_step(step: &Element) -> Option<String> {
     let text = step.text();
     let text = match text.trim() {
@@ -251,7 +258,7 @@ fn decode_step(step: &Element) -> Option<String> {
     String::from_utf8(STANDARD.decode(text).ok()?).ok()
 }
 
-/// Reads `[identity] NUL user NUL password`.
+/// Parses `[identity] NUL user NUL password`.
 fn parse_plain(text: &str, domain: &str) -> Option<Credential> {
     let [_, user, password] = text.split('\0').collect::<Vec<_>>().try_into().ok()?;
     let user = parse_user(user, domain);
@@ -262,7 +269,7 @@ fn parse_plain(text: &str, domain: &str) -> Option<Credential> {
     })
 }
 
-/// The user may be given with the domain.
+/// Extracts the user from a name that may include the domain.
 fn parse_user(name: &str, domain: &str) -> String {
     let name = normalize_jid(name);
     match name.split_once('@') {
@@ -281,7 +288,7 @@ fn send_failure(wire: &mut impl Transport, condition: &'static str, text: &str) 
     );
 }
 
-/// The condition of a failed login (RFC 6120, section 6.5).
+/// Returns the SASL condition for a failed login (RFC 6120, section 6.5).
 fn sasl_condition(error: &v1::Error) -> &'static str {
     match error.code() {
         Code::Suspended => "account-disabled",
@@ -290,8 +297,8 @@ fn sasl_condition(error: &v1::Error) -> &'static str {
     }
 }
 
-/// Binds a resource. It is the device's number, whatever the client has wished (RFC 6120, section 7.7.2), so that others reach the
-/// device at the same address after every login.
+/// Binds a resource. It is always the device number, whatever the client requested (RFC 6120,
+/// section 7.7.2), so that the device has the same address after every login.
 pub(crate) fn bind(
     xmpp: &Xmpp,
     wire: &mut impl Transport,

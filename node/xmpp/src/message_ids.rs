@@ -1,7 +1,8 @@
-//! The two names of a message: XMPP apps name it by its id, and a [`Reference`] by its place. Pure.
+//! Maps between XMPP message ids and the message refs that a [`Reference`] uses. Performs no I/O.
 //!
-//! In a room most references use the stanza id (XEP-0359), which is the place. For all others a stream remembers the newest messages
-//! that its client has sent or got, and leaves them as a note in the account for the device's next stream.
+//! In a room, most references use the stanza id (XEP-0359), which encodes the message ref. For all
+//! other references, a stream tracks the latest messages that its client sent or received, and
+//! saves them as a note in the account for the device's next stream.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,22 +13,22 @@ use roost_proto::v1::{Envelope, Reference, Relation};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Messages whose id and place a device remembers. The oldest one is forgotten.
+/// Maximum number of id mappings per device. The oldest one is evicted.
 const MAPPINGS_MAX: usize = 256;
 
-/// Remembered messages of one chat, so that a busy chat leaves room for the others.
+/// Maximum number of id mappings per chat, so that a busy chat cannot evict all the others.
 const CHAT_MAPPINGS_MAX: usize = 64;
 
-/// Delay before new names are noted while the stream goes on. It is long because a full note has about 40 KB.
+/// Delay before an open stream saves new mappings. It is long because a full note is about 40 KB.
 const SAVE_DELAY: Duration = Duration::from_secs(5 * 60);
 
-/// The remembered messages of one device, the oldest first.
+/// The id mappings of one device, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct MessageIdMap {
     mappings: VecDeque<IdMapping>,
-    /// Whether the note of the earlier stream was read. Until then it is not replaced.
+    /// Whether the previous stream's note has been loaded. It is not overwritten before then.
     is_restored: bool,
-    /// Since when the note differs from `known`.
+    /// Time of the first unsaved change to `mappings`.
     changed_at: Option<Instant>,
 }
 
@@ -44,22 +45,24 @@ struct IdMapping {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum ContentKind {
     Text,
-    /// A correction would replace the link to the file, although an edit changes only the text beside it.
+    /// Never corrected: a correction would replace the file's link, whereas an edit changes only
+    /// the caption.
     File,
-    /// Its place is that of the edited message, because some apps name a message by its last correction.
+    /// Maps to the ref of the edited message, because some apps refer to a message by its latest
+    /// correction.
     Edit,
 }
 
-/// An earlier message, as the client knows it.
+/// The target of a reference, as the client identifies it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RelatedMessage {
     pub(crate) id: String,
-    /// A user; empty if unknown.
+    /// User id, or empty if unknown.
     pub(crate) author: String,
 }
 
 impl MessageIdMap {
-    /// Remembers that the client knows a message of `chat` by this id.
+    /// Records the id by which the client refers to a message in `chat`.
     pub(crate) fn record(
         &mut self,
         chat: &str,
@@ -108,7 +111,8 @@ impl MessageIdMap {
             .filter(move |mapping| mapping.chat == chat)
     }
 
-    /// The reference to the message that the client of the user `own` names by `id`. `None` if its place is unknown.
+    /// Resolves an `id` from `own_user`'s client to a reference. Returns `None` if the message ref
+    /// is unknown.
     pub(crate) fn resolve_reference(
         &self,
         (chat, own_user): (&str, &str),
@@ -118,7 +122,7 @@ impl MessageIdMap {
         let redacts = matches!(relation, Relation::Edit | Relation::Deletion);
         let is_in_room = UserId::is_group(chat) && relation != Relation::Edit;
         let (message_ref, author) = match parse_stanza_id(id).filter(|_| is_in_room) {
-            // The group checks the user's right to delete the message.
+            // The group checks that the user may delete the message.
             Some(message_ref) => {
                 let existing = self
                     .in_chat(chat)
@@ -129,7 +133,7 @@ impl MessageIdMap {
                     existing.map_or(default_author, |mapping| &mapping.author),
                 )
             }
-            // Two people may have chosen the same id.
+            // Two users may have chosen the same id.
             None => {
                 let is_match = |mapping: &&IdMapping| {
                     mapping.id == id && (!redacts || mapping.author == own_user)
@@ -145,8 +149,8 @@ impl MessageIdMap {
         })
     }
 
-    /// The message that an envelope of `chat` is about. `None` if the client's id for it is unknown. The envelope has a `group` only if
-    /// the client shows it in a room.
+    /// Returns the message that an envelope in `chat` relates to, or `None` if the client's id for
+    /// it is unknown. The envelope has a `group` only if the client displays it in a room.
     pub(crate) fn related_message(
         &self,
         chat: &str,
@@ -156,10 +160,11 @@ impl MessageIdMap {
         let mut message_ref = Cursor::from(relates_to.message_ref?);
         let (is_group, is_in_room) = (UserId::is_group(chat), !envelope.group.is_empty());
         if is_group {
-            // The group has checked the sender's right for its present incarnation only.
+            // The group checked the sender's permission only for its current incarnation.
             message_ref.incarnation = envelope.message_ref?.incarnation;
         }
-        // Each of two people has places of its own. Outside its room, each member of a group has a chat of its own.
+        // In a direct chat, message refs are per author. Outside the room, each group member
+        // appears as a separate chat.
         let author = if is_group {
             &envelope.from
         } else {
@@ -190,7 +195,8 @@ impl MessageIdMap {
         self.is_restored
     }
 
-    /// Adds the messages of an earlier stream's note, as the older ones.
+    /// Loads the mappings from a previous stream's note and treats them as older than the current
+    /// ones.
     pub(crate) fn restore(&mut self, note: &str) {
         self.is_restored = true;
         let older: Vec<IdMapping> = serde_json::from_str(note).unwrap_or_default();
@@ -199,20 +205,21 @@ impl MessageIdMap {
         }
     }
 
-    /// When the note must be written although the stream goes on.
+    /// Returns the time at which an open stream must save the note.
     pub(crate) fn save_deadline(&self) -> Option<Instant> {
         let changed_at = self.changed_at.filter(|_| self.is_restored);
         changed_at.map(|changed_at| changed_at + SAVE_DELAY)
     }
 
-    /// The note as it should be. `None` if it is so already.
+    /// Serializes the note and marks it as saved. Returns `None` if the stored note needs no
+    /// update.
     pub(crate) fn take_note(&mut self) -> Option<String> {
         self.changed_at.take_if(|_| self.is_restored)?;
         serde_json::to_string(&self.mappings).ok()
     }
 }
 
-/// A place in a queue or a group as a stanza id.
+/// Formats a cursor in a queue or group as a stanza id.
 pub(crate) fn format_stanza_id(message_ref: Cursor) -> String {
     format!("{}.{}", message_ref.incarnation, message_ref.seq)
 }
@@ -270,7 +277,7 @@ mod tests {
         }
     }
 
-    /// The author and place of the message that Ann's client names.
+    /// Returns the author and seq of the message that Ann's client refers to by `id`.
     fn resolve(ids: &MessageIdMap, chat: &str, relation: Relation, id: &str) -> Option<String> {
         let relates_to = ids.resolve_reference((chat, "ann"), relation, id)?;
         Some(format!(
@@ -284,7 +291,8 @@ mod tests {
         Some(format!("{author} {id}"))
     }
 
-    /// Goal: a user changes only own messages, and only in their chat. Method: Ann and Bob use the same id, and the same place.
+    /// A user can modify only their own messages, and only within the same chat, even if both users
+    /// have the same id and the same message ref.
     #[test]
     fn ids_and_refs_are_scoped_by_author_and_chat() {
         let mut ids = MessageIdMap::default();
@@ -363,7 +371,11 @@ mod tests {
                 &format!("m{seq}"),
             );
         }
-        assert_eq!(ids.take_note(), None, "the earlier note is not read yet");
+        assert_eq!(
+            ids.take_note(),
+            None,
+            "the previous note has not been loaded yet"
+        );
         ids.restore("");
         let mut next = MessageIdMap::default();
         next.restore(&ids.take_note().unwrap());

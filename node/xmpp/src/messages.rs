@@ -1,7 +1,8 @@
-//! Translates between the messages of XMPP (RFC 6121, section 5) and envelopes. Pure functions.
+//! Translates between XMPP messages (RFC 6121, section 5) and envelopes. All functions are pure.
 //!
-//! A plain text travels as text, so that every client can read it. A message with other content travels as a [`v1::Stanza`],
-//! with all elements that are [`allowlist`]: this server needs to understand only a few of them.
+//! A plain text message is sent as text, so that every client can read it. A message with other
+//! content is sent as a [`v1::Stanza`] with all the elements on the [`allowlist`], only a few of
+//! which this server needs to understand.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -15,26 +16,28 @@ use crate::message_ids::format_stanza_id;
 use crate::xml::Element;
 use crate::{allowlist, ns, relations};
 
-/// The shortest stanza id that is used as a message's id. Shorter ones are often counters that begin again on each stream, and
-/// the cluster would take the next stream's messages for repetitions.
+/// Minimum length of a stanza id that is used as the message id. Shorter ids are often counters
+/// that restart on each stream, so the cluster would treat the next stream's messages as
+/// duplicates.
 const ID_BYTES_MIN: usize = 16;
 
-/// Age from which a message tells when it was sent (XEP-0203).
+/// Age above which a message includes its send time (XEP-0203).
 const DELAY_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// Stands for a text that was withdrawn before the client had it, until the correction or retraction replaces it.
+/// Placeholder for a text that was redacted before the client received it. The correction or
+/// retraction then replaces it.
 const REDACTED_TEXT: &str = "(this message was edited or deleted)";
 
-/// What a client's message asks for.
+/// The meaning of a client's message stanza.
 #[derive(Debug, PartialEq)]
 pub(crate) enum ParsedMessage {
-    /// Send this to the other user.
+    /// A message to send to the other user.
     Message(Outgoing),
     /// The user has read the other user's messages up to the one with this id (XEP-0333).
     Displayed(String),
-    /// The user writes a message, or has stopped (XEP-0085).
+    /// The user started or stopped typing (XEP-0085).
     Typing(bool),
-    /// Nothing for others, such as a receipt, which the server makes itself.
+    /// Nothing to forward, such as a receipt, which the server generates itself.
     Ignored,
 }
 
@@ -43,20 +46,21 @@ pub(crate) enum ParsedMessage {
 pub(crate) struct Outgoing {
     /// The message's id within Roost.
     pub(crate) id: String,
-    /// The id that the client knows the message by.
+    /// The client's id for the message.
     pub(crate) stanza_id: String,
     pub(crate) kind: Kind,
     pub(crate) body: Vec<u8>,
     pub(crate) relates_to: Option<Reference>,
-    /// The client wants to know when it is delivered (XEP-0184).
+    /// Whether the client requested a delivery receipt (XEP-0184).
     pub(crate) wants_receipt: bool,
-    /// The client wants to know when it is read (XEP-0333).
+    /// Whether the client requested a read marker (XEP-0333).
     pub(crate) wants_marker: bool,
-    /// The client calls (XEP-0353).
+    /// Whether the message proposes a call (XEP-0353).
     pub(crate) is_call: bool,
 }
 
-/// Reads a client's message. `about` is the earlier message that it names, if the place of that one is known.
+/// Parses a client's message. `relates_to` is the earlier message that it refers to, if that
+/// message's ref is known.
 pub(crate) fn parse(message: &Element, relates_to: Option<Reference>) -> ParsedMessage {
     if let Some(displayed) = message.child(ns::MARKERS, "displayed") {
         let id = displayed.attribute("id").unwrap_or_default();
@@ -106,7 +110,8 @@ pub(crate) fn parse(message: &Element, relates_to: Option<Reference>) -> ParsedM
     })
 }
 
-/// The origin id (XEP-0359), or a long stanza id, or a new id: a message may come twice, but never not at all.
+/// Returns the origin id (XEP-0359), a long stanza id, or else a new id: a duplicate is acceptable,
+/// but a lost message is not.
 fn message_id(origin: Option<&str>, stanza: &str) -> String {
     let is_valid = |id: &&str| (1..=MESSAGE_ID_BYTES_MAX).contains(&id.len()) && !id.contains('\0');
     let long_id = Some(stanza).filter(|id| id.len() >= ID_BYTES_MIN);
@@ -114,7 +119,8 @@ fn message_id(origin: Option<&str>, stanza: &str) -> String {
     client_id.map_or_else(|| Uuid::new_v4().to_string(), str::to_owned)
 }
 
-/// The text for native clients, and the elements that travel with it. The body is one of them if it is not that text.
+/// Returns the text for native clients and the elements to forward with it. These include the body
+/// if it differs from that text.
 fn extract_content(message: &Element, relates_to: Option<&Reference>) -> (Option<String>, String) {
     let native = relations::native_text(message, relates_to);
     let body = message.child(ns::CLIENT, "body");
@@ -125,7 +131,8 @@ fn extract_content(message: &Element, relates_to: Option<&Reference>) -> (Option
     (native.or(body.map(Element::text)), payload)
 }
 
-/// What an envelope has for people. `None` for data, for kinds that this node does not know, and for an edit that a later one replaces.
+/// Returns the displayable content of an envelope, or `None` for data, unknown kinds and superseded
+/// edits.
 fn decode_stanza(envelope: &Envelope) -> Option<Stanza> {
     let relation = envelope.relates_to.as_deref().map(Reference::relation);
     let text = match (envelope.kind(), envelope.is_redacted) {
@@ -144,8 +151,8 @@ fn decode_stanza(envelope: &Envelope) -> Option<Stanza> {
     })
 }
 
-/// An envelope as a message to a client; `None` if it has nothing for people. `from` and `to` are addresses. `bytes_max` bounds what
-/// other clients may have sent.
+/// Converts an envelope to a message stanza, or returns `None` if it has no displayable content.
+/// `from` and `to` are JIDs. `bytes_max` limits the payload, which comes from another client.
 pub(crate) fn from_envelope(
     envelope: &Envelope,
     from: &str,
@@ -175,8 +182,9 @@ pub(crate) fn from_envelope(
     Some(message.with_children(body).with_children(payload))
 }
 
-/// Adds what the client needs to order, mark and date a [`message`] of its own queue. `cursor` is the place in the queue, or for a
-/// message to a group the place there.
+/// Adds the elements that the client needs to order, mark and timestamp a [`from_envelope`] stanza
+/// from its own queue. `cursor` is the message's position in the queue or, for a group message, in
+/// the group.
 pub(crate) fn with_delivery_metadata(
     message: Element,
     envelope: &Envelope,
@@ -199,13 +207,13 @@ pub(crate) fn with_delivery_metadata(
     let extra = if is_delayed {
         delay(bare_jid, envelope.sent_at_ms)
     } else {
-        // The sender no longer writes this message.
+        // Clears the sender's typing indicator.
         Element::new(ns::CHAT_STATES, "active")
     };
     message.with_children([markable, id, extra])
 }
 
-/// The copy of a message that another device of the user has sent (XEP-0280, section 7).
+/// Builds the carbon copy of a message sent by another of the user's devices (XEP-0280, section 7).
 pub(crate) fn carbon(sent: Element, sent_at_ms: u64, own: &str, to: &str) -> Element {
     let forwarded = Element::new(ns::FORWARD, "forwarded")
         .with_child(delay(own, sent_at_ms))
@@ -217,7 +225,7 @@ pub(crate) fn carbon(sent: Element, sent_at_ms: u64, own: &str, to: &str) -> Ele
         .with_child(Element::new(ns::CARBONS, "sent").with_child(forwarded))
 }
 
-/// When a message was sent (XEP-0203).
+/// Builds the element that carries a message's send time (XEP-0203).
 fn delay(by: &str, sent_at_ms: u64) -> Element {
     let at = UNIX_EPOCH.checked_add(Duration::from_millis(sent_at_ms));
     let at = humantime::format_rfc3339_seconds(at.unwrap_or(UNIX_EPOCH));
@@ -226,7 +234,7 @@ fn delay(by: &str, sent_at_ms: u64) -> Element {
         .with("stamp", at.to_string())
 }
 
-/// Tells the client that its message was delivered or read.
+/// Builds the stanza that notifies the client that its message was delivered or read.
 pub(crate) fn receipt(
     (namespace, name): (&'static str, &'static str),
     stanza_id: &str,
@@ -240,12 +248,12 @@ pub(crate) fn receipt(
         .with_child(Element::new(namespace, name).with("id", stanza_id))
 }
 
-/// Answers a question (RFC 6120, section 8.2.3).
+/// Builds the result for an iq request (RFC 6120, section 8.2.3).
 pub(crate) fn iq_result(request: &Element, to: &str, content: Option<Element>) -> Element {
     response_to(request, "iq", "result", to).with_children(content)
 }
 
-/// An empty stanza with the id of `stanza`, from the address that `stanza` was sent to.
+/// Builds an empty stanza with the id of `stanza`, from the JID that `stanza` was sent to.
 fn response_to(stanza: &Element, name: &'static str, kind: &str, to: &str) -> Element {
     let mut response = Element::new(ns::CLIENT, name)
         .with("type", kind)
@@ -258,10 +266,11 @@ fn response_to(stanza: &Element, name: &'static str, kind: &str, to: &str) -> El
     response
 }
 
-/// The condition for a topic that has other options than the client expects (XEP-0060, section 7.1.5).
+/// Error condition for a topic whose options differ from those that the client expects (XEP-0060,
+/// section 7.1.5).
 pub(crate) const PRECONDITION_NOT_MET: &str = "precondition-not-met";
 
-/// Tells the client that a stanza has failed (RFC 6120, section 8.3).
+/// Builds the error response to a stanza (RFC 6120, section 8.3).
 pub(crate) fn stanza_error(
     stanza: &Element,
     to: &str,
@@ -350,7 +359,7 @@ mod tests {
         assert!(link.child("jabber:x:oob", "url").is_some());
     }
 
-    /// Goal: a client of any protocol cannot pretend to be the server.
+    /// No client, whatever its protocol, can impersonate the server.
     #[test]
     fn drops_forged_payloads() {
         let forged = Stanza {

@@ -1,8 +1,9 @@
-//! Groups as rooms (XEP-0045).
+//! Exposes groups as multi-user chat rooms (XEP-0045).
 //!
-//! The group `group.NAME` is the room `NAME@groups.DOMAIN`. Each member is an occupant, connected or not, because messages reach
-//! all of them, and has the phone number as [`nickname`]. Only members may enter. A client learns from its bookmarks (XEP-0402) to which
-//! rooms it belongs.
+//! The group `group.NAME_FIELD` is the room `NAME_FIELD@groups.DOMAIN`. Every member is an
+//! occupant, connected or not, because messages reach all of them. A member's [`nickname`] is their
+//! phone number. Only members may join. A client discovers its rooms through its bookmarks
+//! (XEP-0402).
 
 use roost_base::types::UserId;
 use roost_messaging::accounts::Identity;
@@ -19,24 +20,24 @@ use crate::{context, data_forms, ns};
 const NAME_FIELD: &str = "muc#roomconfig_roomname";
 const MODERATED_FIELD: &str = "muc#roomconfig_moderatedroom";
 
-/// A question to a room.
+/// An iq request to a room.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RoomRequest {
-    /// What the room is (XEP-0045, section 6.4).
+    /// Room information (XEP-0045, section 6.4).
     Info,
     /// The members with this affiliation (section 9.5).
     Members(String),
-    /// Give these people affiliations (sections 9 and 10).
+    /// Sets the affiliations of these users (sections 9 and 10).
     SetMembers(Vec<(String, String)>),
-    /// The form with the room's settings (section 10.2).
+    /// The room's configuration form (section 10.2).
     Settings,
     SetSettings(Vec<(String, String)>),
-    /// The room's picture (XEP-0054).
+    /// The room's avatar (XEP-0054).
     VCard,
     SetVCard(Element),
 }
 
-/// Reads a question to a room.
+/// Parses an iq request to a room.
 pub(crate) fn parse(payload: &Element, kind: &str) -> Option<RoomRequest> {
     let items = || {
         payload
@@ -71,7 +72,7 @@ pub(crate) fn parse(payload: &Element, kind: &str) -> Option<RoomRequest> {
     })
 }
 
-/// Carries a question to the room `group` out, and returns the content of the answer.
+/// Handles a request to the room `group` and returns the response payload.
 pub(crate) async fn handle(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -128,7 +129,7 @@ pub(crate) async fn handle(
     Ok(None)
 }
 
-/// Changes a group.
+/// Applies a change to a group.
 pub(crate) async fn change_group(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -146,14 +147,14 @@ pub(crate) async fn change_group(
         .map_err(to_failure)
 }
 
-/// Adds or removes people, or gives them other roles.
+/// Builds the change that adds or removes members or updates their roles.
 fn affiliation_change(
     xmpp: &Xmpp,
     group: &Group,
     requested: &[(String, String)],
 ) -> Result<ChangeGroupRequest, Failure> {
     if requested.len() > NAMES_MAX {
-        return Err(("not-acceptable", "too many people at once".to_owned()));
+        return Err(("not-acceptable", "too many users in one request".to_owned()));
     }
     let mut change = ChangeGroupRequest::default();
     for (address, affiliation) in requested {
@@ -184,8 +185,9 @@ fn affiliation_change(
     Ok(change)
 }
 
-/// Lets a client enter a room, or creates the room if there is none (XEP-0045, sections 7.2 and 10.1). Returns what the client gets:
-/// everybody's presence, its own as the last one, and the subject. Also returns the place of the group's newest message.
+/// Joins a room, creating it if it does not exist (XEP-0045, sections 7.2 and 10.1). Returns the
+/// group, the seq of its newest message, and the stanzas for the client: every occupant's presence,
+/// with the client's own last, and the subject.
 pub(crate) async fn join(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -204,7 +206,10 @@ pub(crate) async fn join(
             };
             let created = accounts.create_group(caller, request).await;
             let created = created.map_err(|error| match error.code() {
-                Code::AlreadyExists => ("registration-required", "only members enter".to_owned()),
+                Code::AlreadyExists => (
+                    "registration-required",
+                    "only members may join this room".to_owned(),
+                ),
                 _ => to_failure(error),
             });
             (created?, true)
@@ -237,10 +242,11 @@ pub(crate) async fn join(
     Ok((group, existing.newest_seq, stanzas))
 }
 
-/// Marks the presence of the client itself.
+/// Status code that marks the client's own presence.
 pub(crate) const SELF_PRESENCE: &str = "110";
 
-/// Tells a client that it has left a room, or why (XEP-0045, sections 7.14 and 9.4).
+/// Builds the presence that reports that a user has left a room, with the reason in `codes`
+/// (XEP-0045, sections 7.14 and 9.4).
 pub(crate) fn leave_presence(
     xmpp: &Xmpp,
     group: &str,
@@ -255,7 +261,8 @@ pub(crate) fn leave_presence(
     room_presence(xmpp, group, user, full_jid, item, codes).with("type", "unavailable")
 }
 
-/// What a client in the room is told of a change (XEP-0045, sections 9 and 10).
+/// Builds the stanzas that notify an occupant of a change to the group (XEP-0045, sections 9 and
+/// 10).
 pub(crate) fn change_stanzas(
     xmpp: &Xmpp,
     notice: &GroupNotice,
@@ -300,7 +307,7 @@ pub(crate) fn change_stanzas(
     presences.chain(removed).chain([settings]).collect()
 }
 
-/// The addresses and names of the rooms that a user belongs to.
+/// Returns the JIDs and names of the user's rooms.
 pub(crate) async fn user_rooms(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -314,7 +321,7 @@ pub(crate) async fn user_rooms(
     Ok(rooms.collect())
 }
 
-/// The same as an answer (XEP-0045, section 6.3).
+/// Returns the user's rooms as a service discovery result (XEP-0045, section 6.3).
 pub(crate) async fn list_rooms(xmpp: &Xmpp, caller: &Identity) -> Result<Element, Failure> {
     let rooms = user_rooms(xmpp, caller).await?.into_iter();
     let items = rooms.map(|(address, name)| {
@@ -325,7 +332,7 @@ pub(crate) async fn list_rooms(xmpp: &Xmpp, caller: &Identity) -> Result<Element
     Ok(Element::new(ns::DISCO_ITEMS, "query").with_children(items))
 }
 
-/// A room as a bookmark of the user `own` (XEP-0402).
+/// Builds `own_user`'s bookmark for a room (XEP-0402).
 pub(crate) fn bookmark(room: String, name: &str, own_user: &str) -> PublishedItem {
     let conference = Element::new(ns::BOOKMARKS, "conference")
         .with("name", name)
@@ -335,7 +342,7 @@ pub(crate) fn bookmark(room: String, name: &str, own_user: &str) -> PublishedIte
     PublishedItem { id: room, payload }
 }
 
-/// The service that holds all rooms (XEP-0045, section 6.2).
+/// Describes the service that hosts all rooms (XEP-0045, section 6.2).
 pub(crate) fn service_info() -> Element {
     let identity = Element::new(ns::DISCO_INFO, "identity")
         .with("category", "conference")
@@ -398,7 +405,7 @@ fn settings_form(group: &Group) -> Element {
     Element::new(ns::MUC_OWNER, "query").with_child(data_forms::form("form", fields))
 }
 
-/// The presence of a member.
+/// Builds a member's presence.
 fn occupant_presence(
     xmpp: &Xmpp,
     group: &Group,
@@ -448,7 +455,7 @@ fn affiliation_of(role: GroupRole) -> &'static str {
     }
 }
 
-/// The part of a group's address that rooms show.
+/// Returns the group's id without its prefix, as used in the room's JID.
 fn local_part(group: &UserId) -> &str {
     let name = group.as_str();
     name.strip_prefix(roost_base::types::GROUP_PREFIX)

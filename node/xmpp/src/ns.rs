@@ -1,4 +1,4 @@
-//! The namespaces that the server knows.
+//! XML namespaces that the server supports.
 
 pub(crate) const SM: &str = "urn:xmpp:sm:3";
 pub(crate) const BIND: &str = "urn:ietf:params:xml:ns:xmpp-bind";

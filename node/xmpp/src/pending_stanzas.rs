@@ -1,7 +1,7 @@
-//! The stanzas of a client until they have an outcome.
+//! Tracks a client's stanzas until they complete.
 //!
-//! None waits for another one: one may need a shard that does not answer. But they are counted in their order (XEP-0198), because the
-//! client sends again what is not counted.
+//! Stanzas are handled concurrently, because any of them may depend on an unresponsive shard. They
+//! are counted in order (XEP-0198), because the client resends everything after the count.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,11 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 
-/// Stanzas without an outcome. Beyond it nothing more is read from the client.
+/// Maximum number of pending stanzas. At the limit, the server stops reading from the client.
 pub(crate) const PENDING_STANZAS_MAX: usize = 256;
 
-/// Stanzas that are not counted although they have an outcome, because one before them has none. Beyond it nothing more is read.
+/// Maximum number of completed stanzas that cannot be counted yet because an earlier one is
+/// pending. At the limit, the server stops reading from the client.
 const OUT_OF_ORDER_MAX: usize = 4096;
 
 pub(crate) struct PendingStanzas<O> {
@@ -21,9 +22,9 @@ pub(crate) struct PendingStanzas<O> {
     next: u64,
     /// All stanzas before this one are settled.
     settled_before: u64,
-    /// Later ones that are settled, too.
+    /// Settled stanzas after `settled_before`.
     out_of_order: BTreeSet<u64>,
-    /// The first stanza that the client counts.
+    /// The number of the first stanza that the client counts.
     counted_from: u64,
 }
 
@@ -38,7 +39,7 @@ impl<O: 'static> PendingStanzas<O> {
         }
     }
 
-    /// Adds the next stanza of the client.
+    /// Adds the client's next stanza.
     pub(crate) fn push(&mut self, outcome: impl Future<Output = O> + Send + 'static) {
         let number = self.next;
         self.next += 1;
@@ -46,12 +47,13 @@ impl<O: 'static> PendingStanzas<O> {
             .push(outcome.map(move |outcome| (number, outcome)).boxed());
     }
 
-    /// The next outcome, with the stanza's number for [`Stanzas::settle`]. `None` if no stanza is open. Cancel-safe.
+    /// Waits for the next outcome and returns it with the stanza's number for
+    /// [`PendingStanzas::settle`]. Returns `None` if no stanza is pending. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<(u64, O)> {
         self.pending.next().await
     }
 
-    /// The client need not send this stanza again.
+    /// Marks a stanza as handled, so that the client need not resend it.
     pub(crate) fn settle(&mut self, number: u64) {
         if number >= self.settled_before {
             self.out_of_order.insert(number);
@@ -70,12 +72,12 @@ impl<O: 'static> PendingStanzas<O> {
         self.pending.len() < PENDING_STANZAS_MAX && self.out_of_order.len() < OUT_OF_ORDER_MAX
     }
 
-    /// The client counts its stanzas from the next one on.
+    /// Starts the count at the next stanza, as the client does.
     pub(crate) fn start_counting(&mut self) {
         self.counted_from = self.next;
     }
 
-    /// How many of the counted stanzas the client need not send again. Begins again at 0 after 2^32.
+    /// Returns the number of counted stanzas that the client need not resend. Wraps around at 2^32.
     pub(crate) fn handled_count(&self) -> u32 {
         self.settled_before.saturating_sub(self.counted_from) as u32
     }
@@ -87,7 +89,8 @@ mod tests {
 
     use super::*;
 
-    /// Goal: a stanza whose shard does not answer delays no answer to others, and is not counted as handled.
+    /// A stanza whose shard is unresponsive does not delay other responses, and is not counted as
+    /// handled.
     #[tokio::test]
     async fn pending_stanza_blocks_only_handled_count() {
         let mut stanzas = PendingStanzas::new();

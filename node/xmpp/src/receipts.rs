@@ -1,7 +1,9 @@
-//! The later ticks of the client's messages (delivered, read, expired), and the read marks that the client gives to others.
+//! Tracks the delivery status of the client's messages (delivered, read, expired), and sends the
+//! client's read marks.
 //!
-//! A client may leave before its messages are delivered. So the messages whose ticks it still lacks are written into a note in its
-//! account, and its next stream goes on with them, also at another node.
+//! A client may disconnect before its messages are delivered. Messages with outstanding receipts
+//! are therefore saved as a note in its account, and its next stream resumes tracking them, on any
+//! node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,60 +16,61 @@ use roost_client::{AcceptedMessage, Client, Cursor, Error, MessageSource, SendRe
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Sent messages whose later ticks the client gets, and read marks on their way. Further ones are left out.
+/// Maximum number of tracked messages and in-flight read marks. Further ones are dropped.
 const PENDING_MAX: usize = 1024;
 
-/// The newest of them that are written into the note.
+/// Maximum number of tracked messages saved in the note. The newest are kept.
 const SAVED_MAX: usize = 128;
 
-/// A message that is not delivered after this time is noted.
+/// Delay after which an undelivered message is saved in the note.
 const SAVE_DELAY: Duration = Duration::from_secs(10);
 
 /// A message that the client has sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SentMessage {
     pub(crate) to: String,
-    /// The id that the client knows it by.
+    /// The client's id for the message.
     pub(crate) stanza_id: String,
     pub(crate) wants_receipt: bool,
     pub(crate) wants_marker: bool,
 }
 
-/// A new status of a message.
+/// A change in a message's delivery status.
 pub(crate) struct StatusUpdate {
     pub(crate) message: SentMessage,
-    /// The status that was waited for.
+    /// The status that was awaited.
     pub(crate) awaited: Status,
     pub(crate) response: SendResult,
-    /// For [`Ticks::keep`].
+    /// Input for [`ReceiptTracker::retain_until_acked`].
     pub(crate) pending: PendingReceipt,
 }
 
-/// A message whose next tick the client lacks.
+/// A message whose next receipt the client has not received yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingReceipt {
     message: SentMessage,
     accepted: AcceptedMessage,
-    /// The client knows that the message is delivered.
+    /// Whether the client knows that the message was delivered.
     is_delivered: bool,
 }
 
 enum Completion {
-    /// The answer for the open message with this number.
+    /// The status response for the pending message with this number.
     Status(u64, Result<SendResult, Error>),
-    /// The client is told nothing about a read mark.
+    /// A read mark completed. The client is not notified.
     ReadMark,
 }
 
-/// Ticks and read marks that are waited for.
+/// Pending receipts and read marks.
 pub(crate) struct ReceiptTracker {
     client: Arc<Client>,
     in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
     pending: BTreeMap<u64, PendingReceipt>,
-    /// Messages whose tick was sent to the client and is not acknowledged, each with the number of the stanza.
+    /// Messages whose receipt was sent to the client but not yet acknowledged, each with the
+    /// stanza's number.
     unacked: VecDeque<(u64, PendingReceipt)>,
     next_number: u64,
-    /// Since when the note differs from `open`.
+    /// Time of the first unsaved change to `pending`.
     changed_at: Option<Instant>,
     /// Whether the account has a note.
     has_note: bool,
@@ -86,7 +89,8 @@ impl ReceiptTracker {
         }
     }
 
-    /// Waits until the message is delivered, or if it `is_delivered` until it is read, as far as the client wants to know.
+    /// Tracks a message until it is delivered or, if it `is_delivered` already, until it is read.
+    /// Does nothing unless the client requested a receipt or marker that is still outstanding.
     pub(crate) fn track(
         &mut self,
         message: SentMessage,
@@ -120,7 +124,8 @@ impl ReceiptTracker {
         self.in_flight.push(future.boxed());
     }
 
-    /// Tells the other user or the group that the client has read the conversation up to here.
+    /// Notifies the other user or the group that the client has read the conversation up to
+    /// `up_to`.
     pub(crate) fn mark_read(&mut self, from: MessageSource, up_to: Cursor) {
         if up_to.seq == 0 || self.in_flight.len() >= PENDING_MAX {
             return;
@@ -135,7 +140,7 @@ impl ReceiptTracker {
         self.in_flight.push(future.boxed());
     }
 
-    /// The next tick. `None` if nothing is waited for. Cancel-safe.
+    /// Waits for the next status update. Returns `None` if nothing is pending. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<StatusUpdate> {
         loop {
             let Completion::Status(number, response) = self.in_flight.next().await? else {
@@ -143,12 +148,12 @@ impl ReceiptTracker {
             };
             let response = match response {
                 Ok(response) => response,
-                // The server does not remember the message any more.
+                // The server no longer tracks the message.
                 Err(Error::Rejected(_)) => {
                     self.remove_pending(number);
                     continue;
                 }
-                // The client has ended, and the next stream asks again.
+                // The client has shut down. The next stream repeats the query.
                 Err(_) => continue,
             };
             if let Some(pending) = self.remove_pending(number) {
@@ -162,7 +167,7 @@ impl ReceiptTracker {
         }
     }
 
-    /// Keeps a message in the note until the client has acknowledged the stanza with its tick.
+    /// Retains a message in the note until the client acknowledges the stanza with its receipt.
     pub(crate) fn retain_until_acked(&mut self, stanza: u64, pending: PendingReceipt) {
         if self.unacked.len() == SAVED_MAX {
             self.unacked.pop_front();
@@ -170,7 +175,7 @@ impl ReceiptTracker {
         self.unacked.push_back((stanza, pending));
     }
 
-    /// The client has acknowledged the stanzas up to this number.
+    /// Records that the client has acknowledged the stanzas up to this number.
     pub(crate) fn handle_ack(&mut self, up_to: u64) {
         let is_acked = |(stanza, _): &mut (u64, PendingReceipt)| *stanza <= up_to;
         while self.unacked.pop_front_if(is_acked).is_some() {
@@ -183,14 +188,16 @@ impl ReceiptTracker {
         self.pending.remove(&number)
     }
 
-    /// When the note must be written although the stream goes on, because a message is still not delivered.
+    /// Returns the time at which an open stream must save the note because a message is still
+    /// undelivered.
     pub(crate) fn save_deadline(&self) -> Option<Instant> {
         let has_undelivered = self.pending.values().any(|pending| !pending.is_delivered);
         let changed_at = self.changed_at.filter(|_| has_undelivered);
         changed_at.map(|changed_at| changed_at + SAVE_DELAY)
     }
 
-    /// The note as it should be; empty for none. `None` if it is so already.
+    /// Serializes the note and marks it as saved. An empty string deletes the note, and `None`
+    /// means that it is up to date.
     pub(crate) fn take_note(&mut self) -> Option<String> {
         self.changed_at.take()?;
         let unacked = self.unacked.iter().map(|(_, pending)| pending);
@@ -207,7 +214,7 @@ impl ReceiptTracker {
         }
     }
 
-    /// Goes on with the messages of an earlier stream's note.
+    /// Resumes tracking the messages in a previous stream's note.
     pub(crate) fn restore(&mut self, note: &str) {
         self.has_note |= !note.is_empty();
         let saved: Vec<PendingReceipt> = serde_json::from_str(note).unwrap_or_default();

@@ -1,8 +1,10 @@
-//! Translates what a message says about an earlier one, from and to [`Reference`]: replies (XEP-0461), reactions (XEP-0444),
-//! corrections (XEP-0308), retractions (XEP-0424) and those by a moderator (XEP-0425). Pure functions.
+//! Translates between [`Reference`] and the XMPP elements that refer to an earlier message: replies
+//! (XEP-0461), reactions (XEP-0444), corrections (XEP-0308), retractions (XEP-0424) and moderated
+//! retractions (XEP-0425). All functions are pure.
 //!
-//! The elements of an XMPP app travel beside the reference, so other apps get them as they were. If the earlier message is unknown
-//! ([`names`](crate::message_ids)), the recipient gets a text that says what has happened.
+//! An XMPP app's original elements are sent alongside the reference, so other apps receive them
+//! unchanged. If the earlier message is unknown ([`message_ids`](crate::message_ids)), the
+//! recipient gets a fallback text that describes what happened.
 
 use roost_proto::v1::{Envelope, Reference, Relation};
 
@@ -10,7 +12,7 @@ use crate::message_ids::RelatedMessage;
 use crate::ns;
 use crate::xml::Element;
 
-/// The element of each relation. The first one counts: the correction of a reply has two of them.
+/// The element for each relation. The first match wins, because a corrected reply has two of them.
 const ELEMENTS: [(Relation, &str, &str); 4] = [
     (Relation::Deletion, ns::RETRACTIONS, "retract"),
     (Relation::Reaction, ns::REACTIONS, "reactions"),
@@ -20,7 +22,7 @@ const ELEMENTS: [(Relation, &str, &str); 4] = [
 
 const DELETED_TEXT: &str = "(an earlier message was deleted)";
 
-/// What a client's message has to do with an earlier one, and the id of that one.
+/// Returns the relation of a client's message to an earlier one, and the earlier message's id.
 pub(crate) fn parse_relation(message: &Element) -> Option<(Relation, &str)> {
     ELEMENTS
         .into_iter()
@@ -29,7 +31,7 @@ pub(crate) fn parse_relation(message: &Element) -> Option<(Relation, &str)> {
         })
 }
 
-/// The stanza id of the message that a moderator asks the room to retract.
+/// Returns the stanza id of the message that a moderator wants the room to retract.
 pub(crate) fn moderation_target(iq: &Element) -> Option<&str> {
     let request = iq.child(ns::MODERATION, "moderate")?;
     let retracts = request.child(ns::RETRACTIONS, "retract").is_some();
@@ -37,13 +39,14 @@ pub(crate) fn moderation_target(iq: &Element) -> Option<&str> {
     request.attribute("id").filter(|_| retracts && is_set)
 }
 
-/// The text of a client's message for native clients. `None` if that is its body.
+/// Returns the text of a client's message for native clients, or `None` if the body can be used as
+/// is.
 pub(crate) fn native_text(message: &Element, relates_to: Option<&Reference>) -> Option<String> {
     let body = message.child(ns::CLIENT, "body").map(Element::text);
     match (parse_relation(message)?.0, relates_to) {
         (Relation::Deletion, Some(_)) => Some(String::new()),
         (Relation::Deletion, None) => Some(DELETED_TEXT.to_owned()),
-        // Native clients have one reaction for each person.
+        // Native clients support one reaction per user.
         (Relation::Reaction, _) => {
             let reactions = message.child(ns::REACTIONS, "reactions")?.children();
             Some(reactions.last().map(Element::text).unwrap_or_default())
@@ -53,7 +56,7 @@ pub(crate) fn native_text(message: &Element, relates_to: Option<&Reference>) -> 
     }
 }
 
-/// Whether these elements of a message replace its [`native_text`].
+/// Whether these elements replace the message's [`native_text`].
 pub(crate) fn replaces_text(elements: &[Element]) -> bool {
     let has = |namespace, name| elements.iter().any(|it| it.is(namespace, name));
     ELEMENTS.into_iter().any(|(relation, namespace, name)| {
@@ -62,7 +65,8 @@ pub(crate) fn replaces_text(elements: &[Element]) -> bool {
     })
 }
 
-/// A reply without the quote for apps that do not know replies (XEP-0428). `None` if it has no quote, or nothing else.
+/// Removes the fallback quote (XEP-0428) that a reply includes for apps without reply support.
+/// Returns `None` if there is no quote or nothing else remains.
 fn strip_quote(message: &Element, body: &str) -> Option<String> {
     let is_quote =
         |it: &&Element| it.is(ns::FALLBACK, "fallback") && it.attribute("for") == Some(ns::REPLIES);
@@ -70,14 +74,15 @@ fn strip_quote(message: &Element, body: &str) -> Option<String> {
     let quote = quote.child(ns::FALLBACK, "body")?;
     let offset = |name| quote.attribute(name)?.parse::<usize>().ok();
     let quoted = offset("start")?..offset("end")?;
-    // The bounds count code points (XEP-0426).
+    // The offsets count code points (XEP-0426).
     let remaining = body.chars().enumerate();
     let remaining =
         remaining.filter_map(|(index, character)| (!quoted.contains(&index)).then_some(character));
     Some(remaining.collect::<String>()).filter(|text| !text.is_empty())
 }
 
-/// Adds the envelope's reference to its stanza. `address` gives the address of a user in this chat. `None` if there is nothing to show.
+/// Adds the envelope's reference to its stanza. `address` maps a user to their JID in this chat.
+/// Returns `None` if there is nothing to display.
 pub(crate) fn apply_relation(
     message: Element,
     envelope: &Envelope,
@@ -122,7 +127,8 @@ pub(crate) fn apply_relation(
     Some(replace_children(message, content))
 }
 
-/// A deletion by an administrator comes from the room itself, which has checked the right.
+/// Builds the stanza for an admin's deletion. It comes from the room itself, which has checked the
+/// permission.
 fn moderator_retraction(mut message: Element, id: String, moderator: String) -> Element {
     message.map_attribute("from", |occupant| {
         occupant.split('/').next().unwrap_or_default().to_owned()
@@ -188,13 +194,14 @@ mod tests {
         }
     }
 
-    /// What an app sends, if the place of the earlier message is known or not.
+    /// Builds the envelope for an XMPP app's message. `is_known` is whether the earlier message's
+    /// ref is known.
     fn xmpp_envelope(content: &str, is_known: bool) -> Envelope {
         let text = format!("<message xmlns='jabber:client' type='chat'>{content}</message>");
         let message = xml::parse(&text, 10_000).unwrap();
         let relates_to = is_known.then(|| reference(parse_relation(&message).unwrap().0));
         let ParsedMessage::Message(sent) = messages::parse(&message, relates_to) else {
-            panic!("no message");
+            panic!("expected a message");
         };
         Envelope {
             kind: sent.kind.into(),
@@ -204,7 +211,8 @@ mod tests {
         }
     }
 
-    /// What an app gets, if it has the earlier message of this author or not.
+    /// Builds the stanza that an XMPP app receives. `author` is set if the app has the earlier
+    /// message.
     fn stanza(envelope: &Envelope, author: Option<&str>) -> Option<Element> {
         let message = messages::from_envelope(envelope, "room/bob", "ann", 10_000)?;
         let related = author.map(|author| RelatedMessage {
@@ -222,7 +230,8 @@ mod tests {
         text
     }
 
-    /// Goal: native clients get the text that their reference needs, or one that stands alone, and other apps get what was sent.
+    /// Native clients receive either the text that goes with the reference or a self-contained
+    /// text. XMPP apps receive the original elements.
     #[test]
     fn xmpp_relations_reach_native_and_xmpp_clients() {
         let reply = "<body>&gt; 🍵?\nYes</body><reply xmlns='urn:xmpp:reply:0' id='m'/>\
@@ -284,7 +293,8 @@ mod tests {
         assert_eq!(stanza(&removed, None), None);
     }
 
-    /// Goal: the room speaks only for the deletion that it has checked. Method: the sender's own element names another message.
+    /// The room vouches only for the deletion that it checked, even if the sender's own element
+    /// refers to a different message.
     #[test]
     fn admin_deletion_is_sent_as_room_retraction() {
         let deletion = Envelope {

@@ -1,5 +1,5 @@
-//! What clients ask about people: the contact list (RFC 6121, section 2), blocked users (XEP-0191), names and pictures (XEP-0054).
-//! All clients of a user see the same.
+//! Handles requests for the roster (RFC 6121, section 2), the blocklist (XEP-0191), and names and
+//! avatars (XEP-0054). All of a user's clients see the same data.
 
 use prost::Message as _;
 use roost_messaging::accounts::{Accounts, Identity};
@@ -13,25 +13,25 @@ use crate::vcard::{parse_vcard, to_vcard};
 use crate::xml::Element;
 use crate::{ns, pubsub};
 
-/// A question about people.
+/// An iq request about contacts or profiles.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RosterRequest {
-    /// The contact list, unless the client has this version of it.
+    /// Gets the roster, unless the client already has this version.
     Contacts(Option<String>),
-    /// Change or remove this item of the contact list.
+    /// Updates or removes this roster item.
     SetContact(Element),
     Blocked,
-    /// Block or unblock the users with these addresses. None: unblock all.
+    /// Blocks or unblocks the users with these JIDs. An empty list unblocks everyone.
     SetBlocked(Vec<String>, bool),
-    /// The name and picture of the user with this address.
+    /// Gets the name and avatar of the user with this JID.
     Profile(String),
-    /// Set the user's own name and picture.
+    /// Sets the user's own name and avatar.
     SetProfile(Element),
-    /// When the user with this address was last seen (XEP-0012).
+    /// Gets the last-seen time of the user with this JID (XEP-0012).
     LastSeen(String),
 }
 
-/// Reads a question about people. `own` is the address of the user who asks.
+/// Parses a request. `own_jid` is the requester's JID.
 pub(crate) fn parse(payload: &Element, kind: &str, own_jid: &str) -> Option<RosterRequest> {
     Some(match (kind, payload.namespace(), payload.name()) {
         ("get", ns::ROSTER, "query") => {
@@ -49,13 +49,13 @@ pub(crate) fn parse(payload: &Element, kind: &str, own_jid: &str) -> Option<Rost
     })
 }
 
-/// The addresses of the items in a question.
+/// Returns the JIDs of the items in a request.
 fn item_jids(payload: &Element) -> Vec<String> {
     let items = payload.children().filter_map(|item| item.attribute("jid"));
     items.map(str::to_owned).collect()
 }
 
-/// Carries a question out, and returns the content of the answer.
+/// Handles a request and returns the response payload.
 pub(crate) async fn handle(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -100,7 +100,7 @@ pub(crate) async fn handle(
             return Ok(Some(to_vcard(&profile)));
         }
         RosterRequest::SetProfile(vcard) => {
-            // A vCard does not say who may see the profile.
+            // A vCard has no visibility settings, so keep the existing ones.
             let existing = accounts.get_profile(caller, caller.user.as_str()).await;
             let existing = existing.map_err(to_failure)?;
             let profile = Profile {
@@ -116,7 +116,7 @@ pub(crate) async fn handle(
         RosterRequest::LastSeen(address) => {
             let last_seen_ms = pubsub::last_seen_ms(xmpp, caller, &address).await?;
             if last_seen_ms == 0 {
-                let reason = "this person does not show it, or has never left";
+                let reason = "this user hides their last-seen time or has never gone offline";
                 return Err(("forbidden", reason.to_owned()));
             }
             let ago_ms = (xmpp.services.context.wall_clock)().saturating_sub(last_seen_ms);
@@ -127,7 +127,7 @@ pub(crate) async fn handle(
     Ok(None)
 }
 
-/// Asks for the presence of the user with this address, or decides whether that user sees the own one (RFC 6121, section 3).
+/// Changes a presence subscription to or from the user with this JID (RFC 6121, section 3).
 pub(crate) async fn subscribe(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -145,7 +145,8 @@ pub(crate) async fn subscribe(
         .map_err(to_failure)
 }
 
-/// The questions that the user has not answered yet. Each client gets them when it comes (RFC 6121, section 3.1.3).
+/// Returns the subscription requests that await the user's decision. Each client receives them when
+/// it comes online (RFC 6121, section 3.1.3).
 pub(crate) async fn pending_subscription_requests(xmpp: &Xmpp, caller: &Identity) -> Vec<Element> {
     let contacts = match accounts(xmpp) {
         Ok(accounts) => accounts.list_contacts(caller).await,
@@ -165,8 +166,8 @@ pub(crate) async fn pending_subscription_requests(xmpp: &Xmpp, caller: &Identity
         .collect()
 }
 
-/// What a client is told when an entry of the contact list has changed: the new entry (RFC 6121, section 2.1.6), and what the
-/// other person has said.
+/// Builds the stanzas for a changed roster item: the roster push (RFC 6121, section 2.1.6) and the
+/// other user's subscription action.
 pub(crate) fn change_stanzas(
     xmpp: &Xmpp,
     notice: ContactNotice,
@@ -178,7 +179,7 @@ pub(crate) fn change_stanzas(
     let item = if contact.is_listed {
         Some(roster_item(xmpp, &contact))
     } else {
-        // Otherwise a stranger has asked.
+        // With any other action, the notice is a request from a stranger.
         (action == Subscription::Unspecified).then(|| {
             Element::new(ns::ROSTER, "item")
                 .with("jid", &*address)
@@ -223,7 +224,8 @@ fn subscription_presence(
         .with("to", to)
 }
 
-/// The contact list as an answer. `None` if the client has it (RFC 6121, section 2.6).
+/// Builds the roster result, or returns `None` if the client's version is current (RFC 6121,
+/// section 2.6).
 fn roster_result(
     xmpp: &Xmpp,
     contacts: &[Contact],
@@ -285,7 +287,7 @@ async fn set_blocked(
     let users = users.map(|address| resolve_user(xmpp, address).map(|user| user.to_string()));
     let mut users = users.collect::<Result<Vec<_>, _>>()?;
     match (users.is_empty(), blocked) {
-        (true, true) => return Err(("bad-request", "no address is given".to_owned())),
+        (true, true) => return Err(("bad-request", "the request contains no address".to_owned())),
         (true, false) => {
             users = accounts
                 .list_blocked(caller)

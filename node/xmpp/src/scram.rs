@@ -1,7 +1,9 @@
-//! SCRAM-SHA-256 (RFC 5802 and 7677): the client proves that it knows a password, and never sends it.
+//! SCRAM-SHA-256 (RFC 5802 and 7677): the client proves that it knows a password without sending
+//! it.
 //!
-//! A user has a password for each device, and a client names only the user. So the proof is compared with all of them. Pure
-//! functions: [`login`](crate::login) exchanges the messages.
+//! A user has one password per device, but a client identifies only the user, so the proof is
+//! checked against all of them. All functions are pure: [`login`](crate::login) exchanges the
+//! messages.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,14 +14,14 @@ use roost_proto::storage::Device;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ClientFirst {
     pub(crate) user: String,
-    /// The beginning of the message, about channel binding, which this server does not offer.
+    /// The message's header, which negotiates channel binding. This server does not offer it.
     gs2_header: String,
     nonce: String,
     /// The rest of the message, `client-first-message-bare`.
     client_first_bare: String,
 }
 
-/// The server's first message, and what the client's proof must cover.
+/// The server's first message, and the data that the client's proof must cover.
 pub(crate) struct Challenge {
     pub(crate) text: String,
     gs2_header: String,
@@ -27,17 +29,17 @@ pub(crate) struct Challenge {
     client_first_bare: String,
 }
 
-/// The device whose password a client knows.
+/// The device whose password the client has proved to know.
 pub(crate) struct Proof {
     pub(crate) device: u32,
     /// The device's key.
     pub(crate) key: [u8; SECRET_BYTES],
-    /// The server's last message, by which the client knows the server.
+    /// The server's final message, which authenticates the server to the client.
     pub(crate) server_final: String,
 }
 
 impl ClientFirst {
-    /// Reads `n,,n=USER,r=NONCE`. `None` if the client wants something else.
+    /// Parses `n,,n=USER,r=NONCE`. Returns `None` for any unsupported message.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (binding, rest) = text.split_once(',')?;
         let (_, bare) = rest.split_once(',')?;
@@ -52,7 +54,7 @@ impl ClientFirst {
         })
     }
 
-    /// Answers with the salt of the user's passwords. `drawn` is random.
+    /// Builds the challenge from the salt of the user's passwords. `server_nonce` must be random.
     pub(crate) fn challenge(self, salt: &str, server_nonce: &str) -> Challenge {
         let nonce = self.nonce + server_nonce;
         let salt = STANDARD.encode(salt);
@@ -66,7 +68,8 @@ impl ClientFirst {
 }
 
 impl Challenge {
-    /// Reads the client's last message, `c=BINDING,r=NONCE,p=PROOF`, and finds the device whose password has made it.
+    /// Parses the client's final message, `c=BINDING,r=NONCE,p=PROOF`, and finds the device whose
+    /// password produced the proof.
     pub(crate) fn verify(&self, message: &str, devices: &[Device]) -> Option<Proof> {
         let (without_proof, proof) = message.rsplit_once(",p=")?;
         let header = STANDARD.encode(&self.gs2_header);
@@ -116,7 +119,7 @@ mod tests {
         }
     }
 
-    /// What a client answers that knows this password.
+    /// Builds the final message of a client that knows this password.
     fn client_final(challenge: &Challenge, password: &str) -> String {
         let keys = PasswordKeys::derive(USER, password);
         let without_proof = format!("c=biws,r={}", challenge.nonce);
@@ -130,7 +133,7 @@ mod tests {
         format!("{without_proof},p={proof}")
     }
 
-    /// Goal: a client is the device whose password it knows, and no other.
+    /// A client authenticates as the device whose password it knows, and as no other.
     #[test]
     fn proof_identifies_device() {
         let first = ClientFirst::parse(&format!("n,,n={USER},r=abc")).unwrap();

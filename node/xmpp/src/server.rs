@@ -1,4 +1,4 @@
-//! The connections of XMPP clients, over TCP and WebSocket: encryption, the login, and the stream until it ends.
+//! Serves XMPP client connections over TCP and WebSocket: TLS, login, and the stream's lifecycle.
 
 use std::sync::Arc;
 
@@ -18,27 +18,27 @@ use crate::transport::{TcpTransport, Transport};
 use crate::xml::{Element, Item};
 use crate::{login, ns, transport};
 
-/// All connections of XMPP clients to one node.
+/// Serves all XMPP client connections to one node.
 pub struct XmppServer {
     xmpp: Arc<Xmpp>,
     resumable: Arc<ResumableStreams>,
 }
 
-/// When connections over TCP are encrypted.
+/// The TLS mode of a TCP listener.
 #[derive(Clone)]
 pub enum Encryption {
-    /// From the beginning (XEP-0368).
+    /// Direct TLS from the first byte (XEP-0368).
     Direct(TlsAcceptor),
-    /// Before the login (RFC 6120, section 5).
+    /// STARTTLS is required before login (RFC 6120, section 5).
     Required(TlsAcceptor),
-    /// When the client asks for it.
+    /// STARTTLS is optional.
     Offered(TlsAcceptor),
-    /// From the beginning, up to a proxy that terminates TLS. STARTTLS must not be offered.
+    /// A proxy terminates direct TLS. STARTTLS must not be offered.
     Terminated,
 }
 
 impl XmppServer {
-    /// Creates a server that opens its sessions through `gate`.
+    /// Creates a server that opens its sessions through `services`.
     pub fn new(services: Arc<ServiceHandle>) -> Arc<Self> {
         Arc::new(Self {
             xmpp: Arc::new(Xmpp { services }),
@@ -46,12 +46,12 @@ impl XmppServer {
         })
     }
 
-    /// Bytes of the largest stanza.
+    /// Returns the maximum stanza size in bytes.
     pub fn stanza_bytes_max(&self) -> usize {
         self.xmpp.stanza_bytes_max()
     }
 
-    /// Serves a port until the node stops.
+    /// Accepts connections on `listener` until the node stops.
     pub async fn serve(self: Arc<Self>, listener: Listener, encryption: Encryption) {
         let (connections, shutdown) = (
             TaskTracker::new(),
@@ -95,12 +95,13 @@ impl XmppServer {
 
     async fn serve_tls(&self, stream: TcpStream, tls: &TlsAcceptor, connection: &Connection) {
         match tls.accept(stream).await {
-            // Boxed, because it is moved from here into other futures, each of which would have room for it.
+            // Boxed because it is moved into other futures, each of which would reserve space for
+            // it.
             Ok(stream) => {
                 let transport = TcpTransport::new(Box::new(stream));
                 Box::pin(self.serve_connection(transport, connection, None)).await;
             }
-            Err(error) => tracing::debug!(%error, "a TLS handshake failed"),
+            Err(error) => tracing::debug!(%error, "TLS handshake failed"),
         }
     }
 
@@ -124,13 +125,14 @@ impl XmppServer {
         if transport.flush().await.is_err() {
             return;
         }
-        // Bytes behind the request would be read as if they had been encrypted.
+        // Bytes that follow the request would be treated as if they had been encrypted.
         if let Some(stream) = transport.into_stream() {
             Box::pin(self.serve_tls(stream, tls, connection)).await;
         }
     }
 
-    /// Offers TLS, and returns the first element of the client. With `needs_tls` nothing else is offered or accepted.
+    /// Offers STARTTLS and returns the client's first element. If `needs_tls` is set, nothing else
+    /// is offered or accepted.
     async fn offer_tls(
         &self,
         transport: &mut impl Transport,
@@ -153,7 +155,8 @@ impl XmppServer {
         }
     }
 
-    /// Serves a connection until it ends. `first` is the client's first element after the features, if it has come already.
+    /// Serves a connection until it closes. `first` is the client's first element after the
+    /// features, if it has already been read.
     async fn serve_connection(
         &self,
         mut transport: impl Transport,
@@ -161,26 +164,21 @@ impl XmppServer {
         first: Option<Element>,
     ) {
         let opening = Box::pin(self.open_stream(&mut transport, connection, first));
-        let timed_out = |_| {
-            Err(CloseReason::error(
-                "connection-timeout",
-                "the login took too long",
-            ))
-        };
+        let timed_out = |_| Err(CloseReason::error("connection-timeout", "login timed out"));
         let opened = timeout(HELLO_TIMEOUT, opening).await;
         match opened.unwrap_or_else(timed_out) {
             Ok(mut stream) => {
-                // The session of a resumed stream has pinned only its first connection.
+                // A resumed stream's session pinned only its first connection.
                 let _pinned = connection.pin();
                 let reason = Box::pin(stream.serve(&mut transport)).await;
                 if reason == CloseReason::ConnectionLost {
                     return stream.detach();
                 }
                 if reason == CloseReason::Closed {
-                    // A message without an answer is not acknowledged, and the client sends it again.
+                    // A message without a response is not acknowledged, so the client resends it.
                     drop(stream.drain_pending(&mut transport).await);
                 }
-                // The client's next stream finds what this one has noted.
+                // Save the state that the client's next stream needs.
                 stream.save_notes().await;
                 self.close_stream(&mut transport, reason).await;
                 stream.close().await;
@@ -189,7 +187,7 @@ impl XmppServer {
         }
     }
 
-    /// Logs a client in. Then opens its stream, or resumes one whose connection broke.
+    /// Authenticates a client, then opens a new stream or resumes one whose connection was lost.
     async fn open_stream(
         &self,
         transport: &mut impl Transport,
@@ -210,15 +208,15 @@ impl XmppServer {
                 }
                 tokio::spawn(stream.close());
             }
-            // The client binds a resource instead, and gets everything again that it has not acknowledged.
+            // The client binds a resource instead, and everything unacknowledged is redelivered.
             let condition = Element::new(ns::STANZA_ERRORS, "item-not-found");
             transport.write_element(&Element::new(ns::SM, "failed").with_child(condition));
         }
     }
 
-    /// Tells the client why the stream ends.
+    /// Closes the stream, sending a stream error first if there is one.
     async fn close_stream(&self, transport: &mut impl Transport, reason: CloseReason) {
-        tracing::debug!(?reason, "a stream ends");
+        tracing::debug!(?reason, "stream closed");
         if reason == CloseReason::ConnectionLost {
             return;
         }
@@ -232,7 +230,7 @@ impl XmppServer {
             transport.write_element(&error.with_child(condition).with_child(text));
         }
         transport.write_close();
-        // A client that does not read learns nothing.
+        // Best effort: the client may have stopped reading.
         let _ = transport.flush().await;
     }
 }

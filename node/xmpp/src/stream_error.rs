@@ -1,18 +1,18 @@
-//! Why a stream ends.
+//! Reasons for closing a stream.
 
 use roost_proto::v1::{Code, Error};
 
 use crate::transport::ReadError;
 use crate::xml;
 
-/// The reason, as the client learns it.
+/// The reason why a stream closes, as reported to the client.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
-    /// The connection broke.
+    /// The connection was lost.
     ConnectionLost,
-    /// The client has ended the stream.
+    /// The client closed the stream.
     Closed,
-    /// The server ends the stream with this error (RFC 6120, section 4.9.3).
+    /// The server closes the stream with this error (RFC 6120, section 4.9.3).
     Error(&'static str, String),
 }
 
@@ -37,7 +37,7 @@ impl From<ReadError> for CloseReason {
     }
 }
 
-/// Ends the stream with the reason why the cluster does not serve the device.
+/// Converts the cluster's reason for not serving the device to a stream error.
 impl From<Error> for CloseReason {
     fn from(error: Error) -> Self {
         let condition = match error.code() {

@@ -1,7 +1,8 @@
-//! How a connection carries XMPP: as one document over TCP (RFC 6120, section 4), or in frames over WebSocket (RFC 7395).
+//! XMPP transports: a single XML document over TCP (RFC 6120, section 4), or frames over WebSocket
+//! (RFC 7395).
 //!
-//! Both send keepalives, so that proxies do not close an idle connection: a space over TCP
-//! (RFC 6120, section 4.6.1), and a ping frame over WebSocket (RFC 7395, section 3.8).
+//! Both send keepalives, so that proxies do not close an idle connection: a space over TCP (RFC
+//! 6120, section 4.6.1), and a ping frame over WebSocket (RFC 7395, section 3.8).
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -20,20 +21,20 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::xml::{Element, Item, Reader};
 use crate::{ns, xml};
 
-/// Bytes of an element before the login: names, a password.
+/// Maximum size of an element before login, when it carries only names and a password.
 pub(crate) const PRE_AUTH_BYTES_MAX: usize = 8 * 1024;
 
-/// Bytes that may wait for a client that does not read. Beyond it no requests are read from the client, and no
-/// messages are added.
+/// Maximum bytes buffered for a client that is not reading. At the limit, the server stops reading
+/// its requests and adds no more messages.
 const OUTPUT_BYTES_MAX: usize = 256 * 1024;
 
-/// Time limit for the last bytes to a client.
+/// Timeout for flushing the final bytes to a client.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why nothing more can be read.
+/// An error that prevents further reads.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ReadError {
-    /// The connection broke.
+    /// The connection was lost.
     Connection,
     /// The client sent something that is not XMPP.
     Xml(xml::Error),
@@ -53,40 +54,40 @@ impl From<xml::Error> for ReadError {
 
 /// A client's connection.
 pub(crate) trait Transport: Send {
-    /// Returns the next item from the client, and meanwhile writes what was put. Without `reads` it only writes, and never
-    /// returns an item. Cancel-safe.
+    /// Returns the next item from the client, writing buffered output while it waits. If
+    /// `should_read` is false, it only writes and never returns an item. Cancel-safe.
     fn next(&mut self, should_read: bool) -> impl Future<Output = Result<Item, ReadError>> + Send;
 
-    /// Queues the server's header, which has these attributes.
+    /// Queues the server's stream header with the attributes of `header`.
     fn write_header(&mut self, header: Element);
 
-    /// Whether the server's header was queued.
+    /// Whether the server's stream header has been queued.
     fn has_sent_header(&self) -> bool;
 
     /// Queues an element. Returns its size in bytes.
     fn write_element(&mut self, element: &Element) -> usize;
 
-    /// Whether few enough bytes wait for the client. Otherwise nothing is read from it.
+    /// Whether the output buffer is below its limit. If not, nothing is read from the client.
     fn has_capacity(&self) -> bool;
 
-    /// Expects a new stream on the same connection, whose elements have at most so many bytes.
+    /// Expects a new stream on the same connection, with elements of at most `bytes_max` bytes.
     fn restart(&mut self, bytes_max: usize);
 
-    /// Queues the end of the stream.
+    /// Queues the stream's closing tag.
     fn write_close(&mut self);
 
-    /// Writes everything that was put.
+    /// Writes all buffered output.
     fn flush(&mut self) -> impl Future<Output = io::Result<()>> + Send;
 }
 
-/// A TCP connection, encrypted or not.
+/// A TCP connection, with or without TLS.
 pub(crate) struct TcpTransport<S> {
     stream: S,
     reader: Reader,
     input: BytesMut,
     output: BytesMut,
     has_sent_header: bool,
-    /// Whether bytes were written since the last flush.
+    /// Whether all written bytes have been flushed.
     is_flushed: bool,
     keep_alive_at: Instant,
 }
@@ -104,7 +105,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> TcpTransport<S> {
         }
     }
 
-    /// The bare connection; `None` if bytes from the client are left, except line breaks.
+    /// Returns the underlying connection, or `None` if any unread input other than whitespace
+    /// remains.
     pub(crate) fn into_stream(self) -> Option<S> {
         let is_drained = self.input.iter().all(u8::is_ascii_whitespace);
         is_drained.then_some(self.stream)
@@ -177,7 +179,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Transport for TcpTransport<S> {
         self.has_sent_header = true;
         let mut text = String::from("<?xml version='1.0'?>");
         header.write("", &mut text);
-        // The header is the begin of an element whose content follows.
+        // The header is a start tag, whose content follows later.
         let start_tag = text.trim_end_matches("/>");
         self.output.extend_from_slice(start_tag.as_bytes());
         self.output.extend_from_slice(b" xmlns='jabber:client'>");
@@ -297,7 +299,7 @@ impl Transport for WebSocketTransport {
             match message? {
                 Some(Message::Text(text)) => return Ok(self.parse_frame(&text)?),
                 Some(Message::Binary(_)) => return Err(xml::Error::Malformed.into()),
-                // The library answers pings.
+                // The WebSocket library responds to pings itself.
                 Some(Message::Ping(_) | Message::Pong(_)) => {}
                 Some(Message::Close(_)) | None => return Err(ReadError::Connection),
             }

@@ -1,9 +1,9 @@
-//! What a client has not acknowledged yet.
+//! Tracks the stanzas and entries that a client has not acknowledged yet.
 //!
-//! Clients with XEP-0198 acknowledge a number of stanzas. Others answer a ping (XEP-0199) that follows the messages. Both say
-//! that everything before it has arrived.
+//! Clients that support XEP-0198 acknowledge a stanza count. Other clients respond to a ping
+//! (XEP-0199) sent after the messages. Either confirms that everything sent earlier has arrived.
 //!
-//! For a stream that can be resumed, the stanzas themselves are kept, too, and are sent again on the next connection.
+//! A resumable stream also retains the stanzas themselves, and resends them on the next connection.
 
 use std::collections::VecDeque;
 
@@ -11,22 +11,25 @@ use roost_client::Cursor;
 
 use crate::xml::Element;
 
-/// Bytes of the stanzas that are kept. If a client leaves more unacknowledged, its stream cannot be resumed.
+/// Maximum size of the replay buffer. If a client leaves more than this unacknowledged, its stream
+/// cannot be resumed.
 const REPLAY_BYTES_MAX: usize = 1 << 20;
 
-/// The client is asked to acknowledge what it has when so many stanzas are kept, or so many bytes.
+/// The server requests an ack when the replay buffer reaches this many stanzas, or
+/// `ACK_THRESHOLD_BYTES`.
 const ACK_THRESHOLD_STANZAS: usize = 32;
 const ACK_THRESHOLD_BYTES: usize = REPLAY_BYTES_MAX / 4;
 
-/// Counts stanzas, and knows which entries of the queue they held.
+/// Counts stanzas and tracks which queue entries they carried.
 #[derive(Debug, Default)]
 pub(crate) struct Unacked {
-    /// Stanzas sent on this stream.
+    /// Number of stanzas sent on this stream.
     sent: u64,
     acked: u64,
-    /// The stanzas that were sent before XEP-0198 was turned on.
+    /// Number of stanzas sent before XEP-0198 was enabled.
     uncounted: Option<u64>,
-    /// Entries in the order of the queue, each with the number of the stanza that held it; `None` while it waits.
+    /// Entries in queue order, each with the number of the stanza that carried it, or `None` until
+    /// it is delivered.
     entries: VecDeque<(Option<u64>, Cursor)>,
     replay: Option<ReplayBuffer>,
 }
@@ -39,7 +42,7 @@ struct ReplayBuffer {
 }
 
 impl Unacked {
-    /// From now on the client counts stanzas (XEP-0198, section 3), and can resume the stream if `keeps`.
+    /// Enables stanza counting (XEP-0198, section 3), and also resumption if `is_resumable` is set.
     pub(crate) fn enable(&mut self, is_resumable: bool) {
         self.uncounted = Some(self.sent);
         self.replay = is_resumable.then(ReplayBuffer::default);
@@ -49,12 +52,12 @@ impl Unacked {
         self.uncounted.is_some()
     }
 
-    /// Whether the client can get all unacknowledged stanzas again.
+    /// Whether all unacknowledged stanzas can be resent.
     pub(crate) fn can_resume(&self) -> bool {
         self.replay.is_some()
     }
 
-    /// A stanza was sent.
+    /// Records that a stanza was sent.
     pub(crate) fn sent(&mut self, stanza: Element) {
         self.sent += 1;
         if let Some(replay) = &mut self.replay {
@@ -67,29 +70,30 @@ impl Unacked {
         }
     }
 
-    /// The stanzas that the client has not acknowledged, for a stream that is resumed.
+    /// Returns the unacknowledged stanzas to resend on resumption.
     pub(crate) fn replay(&self) -> impl Iterator<Item = &Element> {
         let replay = self.replay.iter().flat_map(|replay| &replay.stanzas);
         replay.map(|(stanza, _)| stanza)
     }
 
-    /// The number of the last stanza.
+    /// Returns the number of the last stanza sent.
     pub(crate) fn last_sent(&self) -> u64 {
         self.sent
     }
 
-    /// The number of the last acknowledged stanza.
+    /// Returns the number of the last acknowledged stanza.
     pub(crate) fn acked(&self) -> u64 {
         self.acked
     }
 
-    /// An entry has come from the queue. It may wait, and those behind it are acknowledged after it.
+    /// Records an entry received from the queue. Its delivery may be deferred, and later entries
+    /// are not acknowledged before it.
     pub(crate) fn record_entry(&mut self, cursor: Cursor) {
         self.entries.push_back((None, cursor));
     }
 
-    /// The last stanza was the last one of the entry. An entry that the client does not see has none, and waits only for those
-    /// before it.
+    /// Records that the last stanza sent completes the entry. An entry that is hidden from the
+    /// client has no stanza, and waits only for earlier entries.
     pub(crate) fn record_delivered(&mut self, cursor: Cursor, has_stanza: bool) {
         let found = self
             .entries
@@ -102,7 +106,7 @@ impl Unacked {
         }
     }
 
-    /// Whether the client should acknowledge what it has.
+    /// Whether the server should request an acknowledgement.
     pub(crate) fn should_request_ack(&self) -> bool {
         let is_above_threshold = |replay: &ReplayBuffer| {
             replay.stanzas.len() >= ACK_THRESHOLD_STANZAS || replay.bytes >= ACK_THRESHOLD_BYTES
@@ -113,7 +117,8 @@ impl Unacked {
             || self.replay.as_ref().is_some_and(is_above_threshold)
     }
 
-    /// The client has stored the stanzas up to this number. Returns how far its queue is acknowledged.
+    /// Records that the client has stored the stanzas up to this number. Returns the cursor up to
+    /// which its queue is now acknowledged.
     pub(crate) fn ack(&mut self, up_to: u64) -> Option<Cursor> {
         self.acked = self.acked.max(up_to.min(self.sent));
         if let Some(replay) = &mut self.replay {
@@ -133,10 +138,10 @@ impl Unacked {
         acked_cursor
     }
 
-    /// As [`Unacked::ack`], for a count of XEP-0198, which begins again at 0 after 2^32 stanzas.
+    /// Like [`Unacked::ack`], but takes an XEP-0198 count, which wraps around at 2^32.
     ///
     /// # Errors
-    /// When the client has counted more stanzas than were sent.
+    /// Fails if the client has counted more stanzas than were sent.
     pub(crate) fn ack_count(&mut self, count: u32) -> Result<Option<Cursor>, ()> {
         let uncounted = self.uncounted.ok_or(())?;
         let before = self.acked.saturating_sub(uncounted);
@@ -161,7 +166,7 @@ mod tests {
         }
     }
 
-    /// An entry that is delivered as soon as it has come.
+    /// Records an entry that is delivered immediately.
     fn deliver_entry(unacked: &mut Unacked, seq: u64) {
         unacked.record_entry(cursor(seq));
         unacked.record_delivered(cursor(seq), true);
@@ -174,7 +179,11 @@ mod tests {
     #[test]
     fn count_acknowledges_preceding_entries() {
         let mut unacked = Unacked::default();
-        assert_eq!(unacked.ack_count(0), Err(()), "not turned on");
+        assert_eq!(
+            unacked.ack_count(0),
+            Err(()),
+            "stream management is not enabled"
+        );
         unacked.sent(stanza(0));
         unacked.enable(true);
         for seq in 1..=3 {
@@ -214,7 +223,7 @@ mod tests {
         unacked.record_delivered(cursor(2), false);
         assert_eq!(unacked.ack(0), None);
         assert_eq!(unacked.ack(1), Some(cursor(2)));
-        // A presence, which no entry needs.
+        // A presence, which belongs to no entry.
         unacked.sent(stanza(2));
         unacked.record_entry(cursor(3));
         unacked.record_delivered(cursor(3), false);
@@ -225,7 +234,7 @@ mod tests {
         assert_eq!(unacked.ack(0), Some(cursor(3)));
     }
 
-    /// Goal: an entry that waits for its turn is not lost when the client acknowledges later ones.
+    /// A deferred entry is not lost when the client acknowledges later ones.
     #[test]
     fn undelivered_entry_blocks_later_acks() {
         let mut unacked = Unacked::default();

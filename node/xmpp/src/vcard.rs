@@ -1,4 +1,4 @@
-//! Names and pictures of users and groups as vCards (XEP-0054).
+//! Converts the names and avatars of users and groups to and from vCards (XEP-0054).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -8,7 +8,7 @@ use crate::context::Failure;
 use crate::ns;
 use crate::xml::Element;
 
-/// The card of a user or group.
+/// Builds the vCard of a user or group.
 pub(crate) fn to_vcard(profile: &Profile) -> Element {
     let field = |name, text: String| Element::new(ns::VCARD, name).with_text(text);
     let name = (!profile.name.is_empty()).then(|| field("FN", profile.name.clone()));
@@ -22,7 +22,7 @@ pub(crate) fn to_vcard(profile: &Profile) -> Element {
         .with_children(avatar)
 }
 
-/// The name and picture of a card. Its other fields are not kept.
+/// Extracts the name and avatar from a vCard. Other fields are discarded.
 pub(crate) fn parse_vcard(vcard: &Element) -> Result<Profile, Failure> {
     let text = |element: &Element, name| element.child(ns::VCARD, name).map(Element::text);
     let names = ["NICKNAME", "FN"].into_iter();
@@ -32,7 +32,7 @@ pub(crate) fn parse_vcard(vcard: &Element) -> Result<Profile, Failure> {
         .and_then(|photo| text(photo, "BINVAL"))
         .unwrap_or_default();
     let avatar: String = avatar.split_whitespace().collect();
-    let invalid = |_| ("bad-request", "the picture is no base64".to_owned());
+    let invalid = |_| ("bad-request", "the avatar is not valid base64".to_owned());
     let avatar = STANDARD.decode(avatar).map_err(invalid)?;
     let kind = photo.and_then(|photo| text(photo, "TYPE"));
     Ok(Profile {

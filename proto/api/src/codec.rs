@@ -1,7 +1,7 @@
-//! The codec of the client protocol: protobuf with small buffers.
+//! Protobuf codec with small buffers for the client protocol.
 //!
-//! Each session is a stream that is open for days and mostly idle, and holds two of these buffers all the time. For a
-//! message larger than the buffer, the buffer grows.
+//! Each session is a mostly idle stream that stays open for days and holds two of these buffers
+//! throughout. A buffer grows when a message does not fit.
 
 use std::marker::PhantomData;
 
@@ -9,12 +9,12 @@ use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-/// Initial size of a buffer in bytes; tonic's default is 8 KiB.
+/// Initial buffer size in bytes; tonic's default is 8 KiB.
 const BUFFER_BYTES: usize = 128;
-/// Bytes that are collected before they are passed to the connection; the same as tonic's default.
+/// Number of bytes buffered before yielding to the connection; same as tonic's default.
 const YIELD_BYTES: usize = 32 << 10;
 
-/// The protobuf codec with small initial buffers: see the module.
+/// Protobuf codec with small initial buffers. See the module documentation.
 #[derive(Clone, Debug)]
 pub struct SmallBuffers<T, U>(PhantomData<(T, U)>);
 

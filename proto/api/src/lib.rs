@@ -1,5 +1,5 @@
-//! The public protocol of Roost, generated from the `.proto` files of this package: sessions
-//! ([`v1`]) and accounts ([`accounts`]).
+//! Roost's public protocol, generated from this package's `.proto` files: sessions ([`v1`]) and
+//! accounts ([`accounts`]).
 
 pub mod codec;
 pub mod status;
@@ -16,7 +16,8 @@ impl v1::Reference {
     }
 }
 
-// The modules are nested like the packages, because generated code refers to other packages by relative path.
+// The modules mirror the protobuf packages, because generated code refers to other packages by
+// relative path.
 mod roost {
     pub mod v1 {
         tonic::include_proto!("roost.v1");

@@ -1,7 +1,7 @@
-//! An [`Error`] in a gRPC status: the way in which unary calls are rejected.
+//! Embeds an [`Error`] in a gRPC status, which is how unary calls report rejections.
 //!
-//! gRPC has a field for details, the trailer `grpc-status-details-bin`. Its tools and libraries expect a
-//! `google.rpc.Status` there, which names the type of each detail.
+//! gRPC carries error details in the `grpc-status-details-bin` trailer. Tools and libraries expect
+//! it to hold a `google.rpc.Status`, which identifies the type of each detail.
 
 use prost::Message;
 use tonic::{Code, Status};
@@ -30,7 +30,8 @@ struct Any {
     value: Vec<u8>,
 }
 
-/// A status that contains the whole error. `code` is for clients that only know gRPC's own codes.
+/// Returns a status that embeds the full error. `code` is for clients that understand only standard
+/// gRPC codes.
 #[must_use]
 pub fn with_error(code: Code, error: &Error) -> Status {
     let details = Details {
@@ -44,7 +45,8 @@ pub fn with_error(code: Code, error: &Error) -> Status {
     Status::with_details(code, error.message.clone(), details.encode_to_vec().into())
 }
 
-/// The error in a status. `None` if the status comes from other software or from a broken connection.
+/// Extracts the error from a status. Returns `None` if the status comes from other software or from
+/// a broken connection.
 #[must_use]
 pub fn decode_error(status: &Status) -> Option<Error> {
     let details = Details::decode(status.details()).ok()?.details;
@@ -52,8 +54,8 @@ pub fn decode_error(status: &Status) -> Option<Error> {
     Error::decode(&details.iter().find(is_roost_error)?.value[..]).ok()
 }
 
-/// Whether the status comes from a server's decoder: the client has sent a frame that is too large or cannot be
-/// decoded. The status of a broken connection has the transport's error as its source.
+/// Whether the status comes from the server's decoder, meaning that the client sent an oversized or
+/// malformed frame. A status caused by a broken connection has the transport error as its source.
 #[must_use]
 pub fn is_malformed(status: &Status) -> bool {
     std::error::Error::source(status).is_none()

@@ -1,5 +1,5 @@
-//! The protocols and formats that clients never see, generated from the `.proto` files of this
-//! package: the admin API, the protocol between nodes, and the storage format.
+//! Internal protocols and formats, generated from this package's `.proto` files: the admin API, the
+//! peer protocol and the storage format.
 //!
 //! The public protocol is re-exported from `roost-api`.
 
@@ -8,12 +8,13 @@ pub use roost::peer::v1 as peer;
 pub use roost::storage::v1 as storage;
 pub use roost_api::{accounts, codec, status, v1};
 
-/// The .proto files for clients and administrators, as an encoded `FileDescriptorSet` for gRPC server reflection. The
-/// protocol between nodes is not included.
+/// The client and admin .proto files as an encoded `FileDescriptorSet`, for gRPC server reflection.
+/// Excludes the peer protocol.
 pub const CLIENT_DESCRIPTORS: &[u8] =
     include_bytes!(concat!(env!("OUT_DIR"), "/client_descriptors.bin"));
 
-/// All .proto files, in the same form. A test compares them with those of earlier versions.
+/// All .proto files as an encoded `FileDescriptorSet`. A test compares them with those of earlier
+/// versions.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 impl storage::GroupEdit {
@@ -37,7 +38,8 @@ impl From<storage::outcome::Outcome> for storage::Outcome {
     }
 }
 
-// The modules are nested like the packages, because generated code refers to other packages by relative path.
+// The modules mirror the protobuf packages, because generated code refers to other packages by
+// relative path.
 mod roost {
     pub mod admin {
         pub mod v1 {

@@ -1,4 +1,4 @@
-//! Users that are connected and do nothing.
+//! Connected, idle users.
 
 use anyhow::Result;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};

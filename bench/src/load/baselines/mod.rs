@@ -1,4 +1,5 @@
-//! The same loads for rivals: as many connections, as much in flight, the same bodies.
+//! The same loads for baseline systems, with identical connection counts, in-flight windows and
+//! bodies.
 
 mod idle;
 mod pairs;
@@ -27,7 +28,7 @@ pub(super) async fn open(
             Ok(storm::open(protocol, servers, users, messages, recorder))
         }
         Load::Careful(..) | Load::Flood(_) | Load::Groups(_) => {
-            bail!("this load is only for Roost")
+            bail!("this load is only supported for Roost")
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Pairs whose sender and receiver are both connected. A message counts, and makes room for the next one, when its
-//! receiver has it.
+//! Pairs with both sender and receiver online. A message counts, and frees its slot in the window,
+//! once it reaches the receiver.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -21,7 +21,7 @@ pub(super) async fn open(
     let body_bytes = protocol.random_bytes(pairs.body_bytes);
     let mut wires = Vec::new();
     for (n, (sender, receiver)) in (0..).zip(pairs.senders.iter().zip(pairs.receivers.iter())) {
-        // One server further than the sender, so that a message crosses from one node to another.
+        // Use the server after the sender's, so that messages cross nodes.
         let to = Wire::open_receiver(protocol, server(servers, n + 1), receiver).await?;
         let from = Wire::open(protocol, server(servers, n), sender).await?;
         wires.push((from, to, receiver));
@@ -33,7 +33,7 @@ pub(super) async fn open(
             let freed = match pairs.pace {
                 Pace::Window(window) => {
                     for _ in 0..window {
-                        // The other end of the channel still exists, so this cannot fail.
+                        // The receiving end is still alive, so this cannot fail.
                         let _ = due_tx.send(Instant::now());
                     }
                     Some(due_tx)
@@ -77,7 +77,7 @@ async fn send(
     recorder: Rc<Recorder>,
 ) -> Result<()> {
     for slot in 0.. {
-        // The server's answers must be read, but are not needed.
+        // Server responses must be drained, but are ignored.
         let due = loop {
             tokio::select! {
                 biased;

@@ -1,4 +1,5 @@
-//! Senders to offline recipients. Each sender has a fixed number of messages in flight that the server has not accepted yet.
+//! Senders to offline recipients. Each keeps a fixed number of messages in flight, not yet accepted
+//! by the server.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -17,7 +18,7 @@ pub(super) async fn open(
     recorder: Rc<Recorder>,
 ) -> Result<Start> {
     let Pace::Window(window) = sends.pace else {
-        bail!("senders to offline users of a rival work in closed loop");
+        bail!("baselines only support closed-loop sends to offline users");
     };
     let mut wires = Vec::new();
     for user in sends.senders.iter() {
@@ -44,7 +45,7 @@ struct Sender {
     recipients: Recipients,
     body_bytes: usize,
     window: usize,
-    /// Messages that are left to send. `None`: the sender never stops.
+    /// Messages left to send, or `None` to send indefinitely.
     remaining: Option<u64>,
     recorder: Rc<Recorder>,
 }
@@ -66,7 +67,9 @@ impl Sender {
                 self.wire.publish(slot, to, &body);
             }
             if let ServerEvent::Accepted(slot) = self.wire.next().await? {
-                let due = due_times.get(slot).context("an answer to nothing")?;
+                let due = due_times
+                    .get(slot)
+                    .context("response for an unknown slot")?;
                 self.recorder.record_accepted(*due);
                 self.recorder.record_completed(1);
                 free_slots.push(slot);

@@ -1,4 +1,4 @@
-//! Users that all connect at once and receive their waiting messages.
+//! Users that all connect simultaneously and receive their queued messages.
 
 use std::rc::Rc;
 

@@ -1,8 +1,10 @@
-//! Roost on a real Kubernetes, as `deploy/README.md` says: what `cargo xtask kubernetes-test` runs.
+//! Tests Roost on a real Kubernetes cluster by following `deploy/README.md`. Run by
+//! `cargo xtask kubernetes-test`.
 //!
-//! Each overlay is deployed on the cluster that `kubectl` reaches, in a new namespace that is deleted afterwards. Under load the
-//! test follows the README, word for word ([`readme`]), and plays the accidents of a cluster. Then the history is checked against
-//! the contract. Clients connect to the Service, so this host needs a route to it.
+//! Each overlay is deployed to the current `kubectl` cluster, in a new namespace that is deleted
+//! afterwards. Under load, the test follows the README verbatim ([`readme`]) and injects typical
+//! cluster faults. It then checks the history against the contract. Clients connect to the Service,
+//! so this host needs a route to it.
 
 mod readme;
 
@@ -27,17 +29,18 @@ use tokio::time::{Instant, sleep};
 use self::readme::Step;
 
 const README: &str = "deploy/README.md";
-/// In place of the README's namespace `roost`.
+/// Replaces the README's namespace `roost`.
 const NAMESPACE: &str = "roost-test";
 const USERS: u32 = 10;
-/// For one procedure, or for the first start.
+/// Timeout for one procedure, or for the initial deployment.
 const PROCEDURE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Between the end of the load and the last delivery.
+/// Timeout for the last delivery after the workload stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
-/// Load without a fault after each procedure.
+/// Duration of fault-free load after each procedure.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
-/// Begins each script of an accident: `k` is kubectl in the test's namespace, `POD` the pod that it is about.
+/// Prepended to every fault script: `k` runs kubectl in the test namespace, and `POD` is the target
+/// pod.
 const PROLOGUE: &str = r#"
 set -e
 k() { kubectl --namespace roost-test "$@"; }
@@ -46,7 +49,7 @@ HOST=$(k get "$POD" --output='jsonpath={.spec.nodeName}')
 export HOST
 "#;
 const KILL_POD: &str = r#"k delete "$POD" --grace-period=0 --force"#;
-/// All hosts of the pod's zone are gone for a while.
+/// Takes all hosts in the pod's zone out of service temporarily.
 const LOSE_ZONE: &str = r#"
 zone=$(kubectl get node "$HOST" --output='jsonpath={.metadata.labels.topology\.kubernetes\.io/zone}')
 hosts=$(kubectl get nodes --selector="topology.kubernetes.io/zone=$zone" --output='jsonpath={.items[*].metadata.name}')
@@ -57,7 +60,7 @@ done
 sleep 10
 kubectl uncordon $hosts
 "#;
-/// The new volume takes the place of the old one after 5 s instead of 10 minutes.
+/// Deletes a volume. The new volume replaces the old one after 5 s instead of 10 minutes.
 const LOSE_VOLUME: &str = r#"
 k set env statefulset roost ROOST_CLUSTER__REPLACE_AFTER_MS=5000
 k rollout status statefulset roost
@@ -72,45 +75,46 @@ kubectl wait node "$HOST" --for=condition=Ready=Unknown --timeout=180s
 k delete "$POD" --grace-period=0 --force
 "#;
 
-/// Follows deploy/README.md on the cluster that kubectl reaches, and checks the contract while pods and hosts fail.
+/// Follows deploy/README.md on the current kubectl cluster and checks the contract while pods and
+/// hosts fail.
 #[derive(Parser)]
 #[command(name = "kubernetes")]
 struct Args {
-    /// The overlays, in this order
+    /// Overlays to test, in order
     #[arg(
         long,
         value_delimiter = ',',
         default_value = "three-nodes,three-zones,single"
     )]
     overlays: Vec<String>,
-    /// The image, which the cluster's hosts have or can download with the tags 1 and 2
+    /// Image that the cluster's hosts have or can pull, with the tags 1 and 2
     #[arg(long, default_value = "roost")]
     image: String,
-    /// A shell command that kills the host $HOST; the last overlay's last pod then starts on another host, so there must be a
-    /// spare one
+    /// Shell command that kills the host $HOST; requires a spare host, on which the last pod of the
+    /// last overlay restarts
     #[arg(long, value_name = "COMMAND")]
     kill_host: Option<String>,
-    /// Messages that are sent in a second
+    /// Messages per second
     #[arg(long, default_value_t = 200.0)]
     rate: f64,
 }
 
-/// What happens to the cluster.
+/// An operation performed on the cluster.
 #[derive(Clone, Copy)]
 enum Procedure {
     /// A section of the README.
     Documented(&'static str),
-    /// The section "Update", with a tag that does not exist.
+    /// The "Update" section, with a nonexistent tag.
     WrongTag,
-    /// The section "Maintain a host", for the host of the last pod.
+    /// The "Maintain a host" section, applied to the host of the last pod.
     Maintenance,
-    /// A script.
+    /// A script that injects a fault.
     Fault(&'static str),
 }
 
 use Procedure::{Documented, Fault, Maintenance, WrongTag};
 
-/// Each overlay's procedures, in the order of the README.
+/// Procedures for each overlay, in README order.
 const PROCEDURES: [(&str, &[(&str, Procedure)]); 3] = [
     (
         "three-nodes",
@@ -118,9 +122,9 @@ const PROCEDURES: [(&str, &[(&str, Procedure)]); 3] = [
             ("from 3 to 5 pods", Documented("More pods")),
             ("update", Documented("Update")),
             ("update with a wrong tag", WrongTag),
-            ("back to the old version", Documented("Go back")),
+            ("rollback", Documented("Go back")),
             ("from 5 to 3 pods", Documented("Fewer pods")),
-            ("maintained host", Maintenance),
+            ("host maintenance", Maintenance),
             ("killed pod", Fault(KILL_POD)),
             ("lost volume", Fault(LOSE_VOLUME)),
         ],
@@ -152,42 +156,41 @@ async fn main() -> ExitCode {
 /// Tests one overlay in a new namespace.
 async fn test_overlay(args: &Args, overlay: &str, is_last: bool) -> Result<()> {
     let entry = PROCEDURES.iter().find(|(name, _)| *name == overlay);
-    let (_, procedures) = entry.with_context(|| format!("there is no overlay {overlay}"))?;
+    let (_, procedures) = entry.with_context(|| format!("unknown overlay {overlay}"))?;
     let mut procedures = procedures.to_vec();
-    // A dead host stays dead.
+    // A killed host never comes back, so this runs last.
     let kills_host = is_last && args.kill_host.is_some();
     procedures.extend(kills_host.then_some(("dead host", Fault(KILL_HOST))));
 
     println!("== {overlay}");
     let existing = kubectl(&["get", "namespace", NAMESPACE]).await;
-    ensure!(
-        existing.is_err(),
-        "the namespace {NAMESPACE} exists already"
-    );
+    ensure!(existing.is_err(), "namespace {NAMESPACE} already exists");
     let operator = Operator::new(args, overlay).await?;
     let result = operator.run_procedures(args.rate, &procedures).await;
     if result.is_err() {
         let pods = kubectl(&["get", "pods", "--output=wide"]).await;
         eprintln!("{}", pods.unwrap_or_else(|error| format!("{error:#}")));
     }
-    // Without waiting: a pod on a dead host is never confirmed as deleted.
+    // Do not wait after killing a host: the deletion of its pod is never confirmed.
     let wait = format!("--wait={}", !kills_host);
     let deleted = kubectl(&["delete", "namespace", NAMESPACE, &wait]).await;
     result.and(deleted.map(drop))
 }
 
-/// Somebody who does what the README says, in a directory with `kustomization.yaml` and the checkout's `deploy`.
+/// A simulated operator who follows the README in a directory with `kustomization.yaml` and the
+/// repository's `deploy`.
 struct Operator {
     readme: String,
     directory: TempDir,
-    /// Texts of the README, and what stands for them here.
+    /// Strings in the README and their replacements for this test.
     substitutions: Vec<(String, String)>,
     kill_host: String,
 }
 
 impl Operator {
     async fn new(args: &Args, overlay: &str) -> Result<Self> {
-        let readme = fs::read_to_string(README).with_context(|| format!("reading {README}"))?;
+        let readme =
+            fs::read_to_string(README).with_context(|| format!("failed to read {README}"))?;
         let directory = tempfile::tempdir()?;
         symlink(fs::canonicalize("deploy")?, directory.path().join("deploy"))?;
         let substitutions = [
@@ -209,12 +212,12 @@ impl Operator {
         })
     }
 
-    /// Creates the cluster, plays all procedures under load, and checks the history.
+    /// Creates the cluster, runs all procedures under load, and checks the history.
     async fn run_procedures(&self, rate: f64, procedures: &[(&str, Procedure)]) -> Result<()> {
         let generated = Certificate::generate(self.directory.path(), 90)?;
         let start = Instant::now();
         let created = self.follow_section("Create the cluster", &[]);
-        with_timeout(PROCEDURE_TIMEOUT, "the first start", created).await??;
+        with_timeout(PROCEDURE_TIMEOUT, "the initial deployment", created).await??;
         println!("ready after {:.0} s", start.elapsed().as_secs_f64());
 
         let address = "--output=jsonpath={.spec.clusterIP}";
@@ -246,7 +249,7 @@ impl Operator {
             result?.with_context(|| (*name).to_owned())?;
             let elapsed = start.elapsed();
             sleep(QUIET_PERIOD).await;
-            ensure!(!load.has_failed(), "{name}: a client gave up");
+            ensure!(!load.has_failed(), "{name}: a client failed");
             let accepted = load.progress().accepted() - before;
             ensure!(accepted > 0, "{name}: no message was accepted");
             println!(
@@ -280,8 +283,11 @@ impl Operator {
             WrongTag => {
                 let mistyped = [("\"2\"", "\"mistyped\""), ("=30m", "=60s")];
                 let updated = check_rolling(self.follow_section("Update", &mistyped)).await?;
-                ensure!(updated.is_err(), "pods run with a tag that does not exist");
-                // The cluster stays as it is until the operator goes back.
+                ensure!(
+                    updated.is_err(),
+                    "the update succeeded with a nonexistent tag"
+                );
+                // The cluster stays in this state until the operator rolls back.
                 return Ok(());
             }
             Maintenance => {
@@ -295,7 +301,7 @@ impl Operator {
         self.wait_healthy().await
     }
 
-    /// Does what a section of the README says, with these changes.
+    /// Runs the steps of a README section, with additional substitutions.
     async fn follow_section(&self, title: &str, changes: &[(&str, &str)]) -> Result<()> {
         let adapt = |original: &str| {
             let substitutions = self.substitutions.iter().map(|(from, to)| (&**from, &**to));
@@ -330,52 +336,60 @@ impl Operator {
         run_command(&mut shell).await
     }
 
-    /// Waits until as many pods are ready as the operator has written down, and the copies of each shard are in different zones.
+    /// Waits until the configured number of pods is ready and the replicas of each shard are in
+    /// different zones.
     async fn wait_healthy(&self) -> Result<()> {
         let file = fs::read_to_string(self.directory.path().join("kustomization.yaml"))?;
         let count = file
             .lines()
             .find_map(|line| line.trim().strip_prefix("count: "));
-        let count: usize = count.context("the number of pods")?.parse()?;
-        poll_until(PROCEDURE_TIMEOUT, "every pod ready", async || {
+        let count: usize = count.context("missing pod count")?.parse()?;
+        poll_until(PROCEDURE_TIMEOUT, "all pods are ready", async || {
             let (ready, all) = pod_counts().await?;
-            ensure!(all <= count, "{all} pods instead of {count}");
+            ensure!(all <= count, "found {all} pods, expected {count}");
             Ok((ready == count).then_some(()))
         })
         .await?;
-        poll_until(PROCEDURE_TIMEOUT, "copies in different zones", async || {
-            let zones = pod_zones().await?;
-            let all: BTreeSet<&String> = zones.values().collect();
-            let status = ["exec", "roost-0", "--", "/roost", "status", "--json"];
-            // A node that has just started may not answer yet.
-            let Ok(status) = kubectl(&status).await else {
-                return Ok(None);
-            };
-            let status: Value = serde_json::from_str(&status)?;
-            let nodes = status["nodes"].as_array().into_iter().flatten();
-            let zones: BTreeMap<&str, Option<&String>> = nodes
-                .filter_map(|node| Some((node["id"].as_str()?, zones.get(node["name"].as_str()?))))
-                .collect();
-            let mut shards = status["shards"].as_array().into_iter().flatten();
-            let is_spread = shards.all(|shard| {
-                let replicas = shard["replicas"].as_array().into_iter().flatten();
-                let zones = replicas.filter_map(|replica| zones.get(replica["node"].as_str()?));
-                let zones: BTreeSet<_> = zones.flatten().collect();
-                zones.len() >= all.len().min(3)
-            });
-            let has_no_moves = status["moves"].as_array().is_some_and(Vec::is_empty);
-            Ok((is_spread && has_no_moves).then_some(()))
-        })
+        poll_until(
+            PROCEDURE_TIMEOUT,
+            "replicas are in different zones",
+            async || {
+                let zones = pod_zones().await?;
+                let all: BTreeSet<&String> = zones.values().collect();
+                let status = ["exec", "roost-0", "--", "/roost", "status", "--json"];
+                // A node that has just started may not respond yet.
+                let Ok(status) = kubectl(&status).await else {
+                    return Ok(None);
+                };
+                let status: Value = serde_json::from_str(&status)?;
+                let nodes = status["nodes"].as_array().into_iter().flatten();
+                let zones: BTreeMap<&str, Option<&String>> = nodes
+                    .filter_map(|node| {
+                        Some((node["id"].as_str()?, zones.get(node["name"].as_str()?)))
+                    })
+                    .collect();
+                let mut shards = status["shards"].as_array().into_iter().flatten();
+                let is_spread = shards.all(|shard| {
+                    let replicas = shard["replicas"].as_array().into_iter().flatten();
+                    let zones = replicas.filter_map(|replica| zones.get(replica["node"].as_str()?));
+                    let zones: BTreeSet<_> = zones.flatten().collect();
+                    zones.len() >= all.len().min(3)
+                });
+                let has_no_moves = status["moves"].as_array().is_some_and(Vec::is_empty);
+                Ok((is_spread && has_no_moves).then_some(()))
+            },
+        )
         .await
     }
 }
 
-/// What the README prints for versions of Kubernetes that lack fields or know an object under another version.
+/// Returns the README's alternative command for Kubernetes versions that lack some fields or use a
+/// different API version for an object.
 async fn old_version_substitution(readme: &str) -> Result<Option<(String, String)>> {
     const APPLY: &str = "kubectl --namespace roost apply --kustomize .";
     let version: Value = serde_json::from_str(&kubectl(&["version", "--output=json"]).await?)?;
     let minor = version["serverVersion"]["minor"].as_str();
-    let minor = minor.context("the version of Kubernetes")?;
+    let minor = minor.context("missing Kubernetes version")?;
     let minor: u32 = minor
         .trim_end_matches(|c: char| !c.is_ascii_digit())
         .parse()?;
@@ -384,13 +398,13 @@ async fn old_version_substitution(readme: &str) -> Result<Option<(String, String
         21.. => format!("{APPLY} --validate=false"),
         _ => match &readme::parse_section(readme, "Old versions of Kubernetes")?[..] {
             [Step::Run(apply)] => apply.trim_end().to_owned(),
-            _ => bail!("the README should print one command for old versions"),
+            _ => bail!("expected exactly one command for old versions in the README"),
         },
     };
     Ok(Some((APPLY.to_owned(), apply)))
 }
 
-/// Does `work`, and checks that at most one pod is not ready at any time.
+/// Runs `work` and checks that at most one pod is unready at any time.
 async fn check_rolling(work: impl Future<Output = Result<()>>) -> Result<Result<()>> {
     tokio::select! {
         result = work => Ok(result),
@@ -398,12 +412,12 @@ async fn check_rolling(work: impl Future<Output = Result<()>>) -> Result<Result<
     }
 }
 
-/// Returns when two pods are not ready at once, or when kubectl fails.
+/// Returns once two pods are unready at the same time, or kubectl fails.
 async fn watch_for_two_down() -> Error {
     loop {
         match pod_counts().await {
             Ok((ready, all)) if ready + 1 < all => {
-                return anyhow!("{} pods are down at once", all - ready);
+                return anyhow!("{} pods are down at the same time", all - ready);
             }
             Ok(_) => sleep(Duration::from_secs(1)).await,
             Err(error) => return error,
@@ -411,7 +425,7 @@ async fn watch_for_two_down() -> Error {
     }
 }
 
-/// How many pods are ready, and how many there should be.
+/// Returns the number of ready pods and the desired number.
 async fn pod_counts() -> Result<(usize, usize)> {
     const READY: &str =
         r#"--output=jsonpath={.items[*].status.conditions[?(@.type=="Ready")].status}"#;
@@ -422,7 +436,7 @@ async fn pod_counts() -> Result<(usize, usize)> {
     Ok((ready.count(), all.parse()?))
 }
 
-/// The zone of each pod, as Kubernetes knows it; that of its host if there are no zones.
+/// Returns the zone of each pod according to Kubernetes, or its host if there are no zones.
 async fn pod_zones() -> Result<BTreeMap<String, String>> {
     const HOSTS: &str = r#"--output=jsonpath={range .items[*]}{.metadata.name} {.metadata.labels.topology\.kubernetes\.io/zone}{"\n"}{end}"#;
     const PODS: &str =
@@ -440,7 +454,7 @@ async fn pod_zones() -> Result<BTreeMap<String, String>> {
     Ok(zones.collect())
 }
 
-/// Adds an account with one device by the documented command, in a pod.
+/// Adds an account with one device by running the documented command in a pod.
 async fn add_account(history: &History, user: &str) -> Result<Credentials> {
     let add = [
         "exec", "roost-0", "--", "/roost", "account", "add", user, "--device", "phone", "--print",

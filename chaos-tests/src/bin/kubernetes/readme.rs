@@ -1,20 +1,21 @@
-//! What `deploy/README.md` prints. The test follows it word for word, so that a step which the text leaves out fails here, too.
+//! Parses the steps in `deploy/README.md`. The test follows them verbatim, so it fails if the
+//! README omits a step.
 
 use anyhow::{Context as _, Result, ensure};
 
 /// One step of a section.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Entries of `kustomization.yaml`. See [`merge`].
+    /// Entries to write to `kustomization.yaml`. See [`merge`].
     Write(String),
-    /// Commands.
+    /// Shell commands to run.
     Run(String),
 }
 
-/// The steps of the section with this title.
+/// Returns the steps of the section with the given title.
 ///
 /// # Errors
-/// When there is no such section, or it has no step.
+/// Fails if the section does not exist or has no steps.
 pub(crate) fn parse_section(readme: &str, title: &str) -> Result<Vec<Step>> {
     let (_, section) = readme
         .split_once(&format!("\n### {title}\n"))
@@ -28,11 +29,11 @@ pub(crate) fn parse_section(readme: &str, title: &str) -> Result<Vec<Step>> {
         _ => None,
     });
     let steps: Vec<Step> = steps.collect();
-    ensure!(!steps.is_empty(), "the section {title:?} has no step");
+    ensure!(!steps.is_empty(), "section {title:?} has no steps");
     Ok(steps)
 }
 
-/// Replaces entries at the top level of a YAML file, and adds those that it lacks.
+/// Replaces top-level entries of a YAML file and appends new ones.
 pub(crate) fn merge(file: &str, change: &str) -> String {
     let mut merged = top_level_entries(file);
     for (name, text) in top_level_entries(change) {
@@ -44,7 +45,7 @@ pub(crate) fn merge(file: &str, change: &str) -> String {
     merged.into_iter().map(|(_, text)| text).collect()
 }
 
-/// The entries at the top level, each with its name and whole text.
+/// Returns the name and full text of each top-level entry.
 fn top_level_entries(file: &str) -> Vec<(&str, String)> {
     let mut entries: Vec<(&str, String)> = Vec::new();
     for line in file.lines().filter(|line| !line.is_empty()) {

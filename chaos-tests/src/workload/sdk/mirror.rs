@@ -1,6 +1,7 @@
-//! Turns the changes in the store of the SDK into events of the history.
+//! Translates changes in the SDK's store into history events.
 //!
-//! The store is one client there, over all its processes: a kill excuses no gap, no repetition and no change of order.
+//! The store is a single client in the history, across all its processes, so a kill does not excuse
+//! a gap, a duplicate or reordering.
 
 use anyhow::{Context as _, Result, bail, ensure};
 
@@ -8,19 +9,19 @@ use super::message_text;
 use super::subprocess::{SendStatus, StoreSnapshot, StoredMessage};
 use crate::history::{ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef};
 
-/// A recovery leaps over at least so many seqs.
+/// Minimum number of seqs that a recovery skips.
 const RECOVERY_GAP_MIN: u64 = 1 << 31;
 
-/// The messages that the store has shown so far.
+/// A copy of the messages seen in the store so far.
 pub(super) struct Mirror {
     history: History,
     client: ClientId,
     peer: Device,
     messages: Vec<StoredMessage>,
-    /// Number of messages at the start that need not be looked at again.
+    /// Number of leading messages that are final and need not be checked again.
     finalized: usize,
     last_received: Option<MessageRef>,
-    /// Number of messages of the SDK, and of those that are read.
+    /// Number of messages that the SDK has sent, and how many of them have been read.
     pub(super) written: usize,
     pub(super) read: usize,
     pub(super) received: usize,
@@ -41,18 +42,20 @@ impl Mirror {
         }
     }
 
-    /// The order from which on the store may differ.
+    /// Returns the first `order` value at which the store may have changed.
     pub(super) fn first_mutable_order(&self) -> u64 {
         let last_final = self.messages[..self.finalized].last();
         last_final.map_or(0, |message| message.order + 1)
     }
 
-    /// Compares all messages again, because a new process has read them from the file.
+    /// Marks all messages to be compared again, because a new process has reloaded them from the
+    /// file.
     pub(super) fn recheck_all(&mut self) {
         self.finalized = 0;
     }
 
-    /// Records what is new in `shown`, which has the messages from [`Mirror::open_from`] on.
+    /// Records the changes in `snapshot`, which contains the messages from
+    /// [`Mirror::first_mutable_order`] onward.
     pub(super) fn apply(&mut self, snapshot: StoreSnapshot) -> Result<()> {
         let mut existing = self.messages.split_off(self.finalized).into_iter();
         for message in snapshot.messages {
@@ -75,7 +78,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Records that the SDK has had the time for all its ticks.
+    /// Records that the SDK has had enough time to get all its receipts.
     pub(super) fn record_settled(&self) {
         let client = self.client;
         self.history.record(Event::Settled { client });
@@ -89,15 +92,16 @@ impl Mirror {
             (before.order, &before.id, &before.text) == (current.order, &current.id, &current.text);
         ensure!(
             is_same && before.sent.is_some(),
-            "the store has {current:?} where it had {before:?}"
+            "the store has {current:?} where it previously had {before:?}"
         );
         self.record_progress(before.place, current)
     }
 
-    /// The SDK chooses the id, so a send is recorded from the store. Its body is the text that was given for this turn.
+    /// The SDK chooses the id, so a send is recorded from the store. Its body is the text submitted
+    /// in this turn.
     fn record_send(&mut self, message: &StoredMessage) -> Result<()> {
         let client = self.client;
-        // The SDK marks a chat as read when its user writes there.
+        // The SDK marks a chat as read when its user sends a message there.
         if let Some(cursor) = self.last_received {
             let from = self.peer.user.clone();
             self.history.record(Event::ReadCalled {
@@ -120,7 +124,7 @@ impl Mirror {
         }
     }
 
-    /// Records the answer to a message of the SDK, and its tick.
+    /// Records the response to one of the SDK's messages, and its status.
     fn record_progress(
         &mut self,
         previous_ref: Option<MessageRef>,
@@ -156,9 +160,13 @@ impl Mirror {
         Ok(())
     }
 
-    /// The store does not say which seqs were skipped. So its notice of a loss counts for the leap of a recovery, and for no smaller gap.
+    /// The store does not report which seqs were skipped, so its loss notice excuses the jump of a
+    /// recovery but no smaller gap.
     fn record_delivery(&mut self, message: &StoredMessage, is_loss_reported: bool) -> Result<()> {
-        let (client, message_ref) = (self.client, message.place.context("no place")?);
+        let (client, message_ref) = (
+            self.client,
+            message.place.context("the message has no message ref")?,
+        );
         if let Some(before) = self.last_received
             && is_loss_reported
             && message_ref.seq > before.seq + RECOVERY_GAP_MIN
@@ -177,7 +185,7 @@ impl Mirror {
             id: message.id.clone(),
             body: Digest::of(message.text.as_bytes()),
         });
-        // The SDK may acknowledge what it has stored, and nothing else.
+        // The SDK may ack only what it has stored.
         self.history.record(Event::AckCalled {
             client,
             cursor: message_ref,

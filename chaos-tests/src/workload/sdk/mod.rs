@@ -1,7 +1,9 @@
-//! The client library in TypeScript, under Node.js, in a chat with a friend who has the library in Rust. Both write all the time.
+//! The TypeScript SDK, running under Node.js, chats with a peer that uses the Rust client. Both
+//! send continuously.
 //!
-//! Only what is in the SDK's store counts as written, received or ticked. Its process is killed now and then, but only after
-//! progress: a restart must not rescue an SDK that does not reconnect by itself.
+//! A message or receipt counts only once it is in the SDK's store. The SDK's process is killed
+//! periodically, but only after it has made progress, so that a restart cannot mask an SDK that
+//! fails to reconnect on its own.
 
 mod mirror;
 mod subprocess;
@@ -26,18 +28,20 @@ use crate::history::History;
 use crate::recording_client::{RecordingClient, record_drained};
 use crate::test_cluster::{Servers, TestCluster, device};
 
-/// Pause between two turns, in each of which both users write one message.
+/// Delay between turns. In each turn, both users send one message.
 const TURN_INTERVAL: Duration = Duration::from_millis(200);
-/// Messages of both users that may wait for their last tick.
+/// Maximum number of messages, from both users, that await their final receipt.
 const WINDOW: usize = 200;
-/// The chat goes on until it has this many turns, because a run with fewer proves nothing.
+/// Minimum number of turns for a run to be meaningful. The chat continues until it is reached.
 const TURNS_MIN: usize = 10;
-/// The most messages that are read in the first life of the process. Lives get longer as the store grows.
+/// Maximum number of messages read before the first kill. The interval between kills grows with the
+/// store.
 const READS_BEFORE_KILL_MAX: usize = 20;
-/// Longest time from a text to the kill: enough to hit the writes of the store and the send.
+/// Maximum delay from submitting a message to the kill, long enough to hit the store writes and the
+/// send.
 const KILL_DELAY_MAX_MS: u64 = 20;
 
-/// The two users.
+/// The two users of the SDK workload.
 pub struct SdkWorkload {
     history: History,
     servers: Servers,
@@ -47,7 +51,7 @@ pub struct SdkWorkload {
     seed: u64,
 }
 
-/// What the SDK has done in a run.
+/// Statistics for the SDK in a run.
 #[derive(Debug)]
 pub struct SdkStats {
     sent: usize,
@@ -56,13 +60,13 @@ pub struct SdkStats {
 }
 
 impl SdkWorkload {
-    /// The user of the SDK, and the friend.
+    /// The SDK's user and its peer.
     pub const USERS: [&str; 2] = ["+15559401", "+15559402"];
 
     /// Adds the users to the cluster.
     ///
     /// # Errors
-    /// When the cluster rejects, or has no certificate.
+    /// Fails if the cluster rejects the request or has no certificate.
     pub async fn add(cluster: &TestCluster, seed: u64) -> Result<Self> {
         let [user, peer] = Self::USERS;
         let device = cluster.add_device(user, "program").await?;
@@ -76,10 +80,10 @@ impl SdkWorkload {
         })
     }
 
-    /// Chats until `stop` is set, and waits for all ticks.
+    /// Chats until `stop` is set, then waits for all receipts.
     ///
     /// # Errors
-    /// When a message is rejected, the store forgets one, or the ticks do not come in time.
+    /// Fails if a message is rejected, the store loses one, or the receipts do not arrive in time.
     pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<SdkStats> {
         let options = self.servers.options(&self.peer).watch();
         let peer = RecordingClient::listen(&self.history, options, None)?;
@@ -94,16 +98,16 @@ impl SdkWorkload {
         };
         let stats = tokio::select! {
             stats = chat.run(stop) => stats?,
-            Err(error) = self.read_forever(&peer) => return Err(error.context("the friend")),
+            Err(error) = self.read_forever(&peer) => return Err(error.context("the peer failed")),
         };
         peer.close().await;
         Ok(stats)
     }
 
-    /// The friend reads everything at once. Returns only after a failure.
+    /// Makes the peer read everything immediately. Returns only on failure.
     async fn read_forever(&self, peer: &RecordingClient) -> Result<()> {
         loop {
-            let mut last = peer.next().await.context("the client has ended")?;
+            let mut last = peer.next().await.context("the client has stopped")?;
             while let Some(Some(next)) = peer.next().now_or_never() {
                 last = next;
             }
@@ -119,7 +123,7 @@ struct Chat<'a> {
     peer: &'a RecordingClient,
     mirror: Mirror,
     rng: StdRng,
-    /// The next news about each message of the friend, until it is delivered.
+    /// The next update for each of the peer's messages, until it is delivered.
     updates: FuturesUnordered<LocalBoxFuture<'a, Result<SendUpdate, roost_client::Error>>>,
     turns: usize,
     kills: usize,
@@ -133,13 +137,13 @@ enum SendUpdate {
 impl Chat<'_> {
     async fn run(mut self, stop: watch::Receiver<bool>) -> Result<SdkStats> {
         let outstanding = self.exchange_messages(stop).await?;
-        // Also after a time-out, so that the checker names what is missing.
+        // Do this after a timeout too, so that the checker reports what is missing.
         self.mirror.record_settled();
         record_drained(&self.sdk.history, &self.sdk.device);
         record_drained(&self.sdk.history, &self.sdk.peer);
         ensure!(
             outstanding == 0,
-            "{outstanding} messages have no last tick after {DELIVERY_TIMEOUT:?}"
+            "{outstanding} messages have no final receipt after {DELIVERY_TIMEOUT:?}"
         );
         let (sent, received) = (self.mirror.written, self.mirror.received);
         ensure!(
@@ -153,7 +157,7 @@ impl Chat<'_> {
         })
     }
 
-    /// Returns the number of messages whose ticks did not come in time.
+    /// Returns the number of messages whose receipts did not arrive in time.
     async fn exchange_messages(&mut self, stop: watch::Receiver<bool>) -> Result<usize> {
         let mut process = self.sdk.launcher.start()?;
         let (mut kill_at, mut written_at) = (self.next_kill(), Instant::now());
@@ -162,7 +166,7 @@ impl Chat<'_> {
             let outstanding =
                 self.updates.len() + self.mirror.written.saturating_sub(self.mirror.read);
             if is_stopped && outstanding == 0 || written_at.elapsed() > DELIVERY_TIMEOUT {
-                // In the end the file counts, not the memory of a process.
+                // The final state must come from the file, not from a process's memory.
                 self.restart(process).await?;
                 return Ok(outstanding);
             }
@@ -198,11 +202,12 @@ impl Chat<'_> {
         let before = self.mirror.written;
         self.sync_store(process, Some(message_text(before))).await?;
         let stored = self.mirror.written - before;
-        ensure!(stored == 1, "a text was stored {stored} times");
+        ensure!(stored == 1, "a message was stored {stored} times");
         Ok(())
     }
 
-    /// Kills the process while it sends a text. If the text is not stored, the next turn gives it again.
+    /// Kills the process while it sends a message. If the message was not stored, the next turn
+    /// resubmits it.
     async fn kill_during_send(&mut self, mut process: SdkProcess) -> Result<SdkProcess> {
         let (text, from) = (
             message_text(self.mirror.written),
@@ -223,7 +228,8 @@ impl Chat<'_> {
         Ok(process)
     }
 
-    /// Records the store, and then the ticks that the friend had before. Each of them must have its cause in the store.
+    /// Records the store, then the receipts that the peer received earlier. Each of those must have
+    /// its cause in the store.
     async fn sync_store(&mut self, process: &mut SdkProcess, text: Option<String>) -> Result<()> {
         let mut updates = Vec::new();
         while let Some(Some(next)) = self.updates.next().now_or_never() {
@@ -257,7 +263,7 @@ impl Chat<'_> {
     }
 }
 
-/// The text of a user's message with this number.
+/// Returns the text of a user's message with the given number.
 fn message_text(number: usize) -> String {
     format!("message {number}")
 }

@@ -1,4 +1,5 @@
-//! The SDK in a process of Node.js. `web/tests/chaos.mjs` is the other end of its standard input and output.
+//! Runs the SDK in a Node.js process. `web/tests/chaos.mjs` is on the other end of its stdin and
+//! stdout.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -16,27 +17,27 @@ use crate::workload::DELIVERY_TIMEOUT;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/chaos.mjs");
 
-/// What the store of the SDK shows.
+/// The contents of the SDK's store.
 #[derive(Debug, Deserialize)]
 pub(super) struct StoreSnapshot {
     pub(super) messages: Vec<StoredMessage>,
-    /// The user was told that the server may have lost messages, as after a recovery.
+    /// Whether the user was notified that the server may have lost messages, as after a recovery.
     pub(super) is_told_of_loss: bool,
 }
 
-/// A message in the store of the SDK.
+/// A message in the SDK's store.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct StoredMessage {
-    /// Sorts the messages of the chat.
+    /// Sort key within the chat.
     pub(super) order: u64,
     pub(super) id: String,
     pub(super) text: String,
     pub(super) place: Option<MessageRef>,
-    /// The tick that a person sees. `None` for a message that was received.
+    /// The status shown to the user, or `None` for a received message.
     pub(super) sent: Option<SendStatus>,
 }
 
-/// The progress of a message that the SDK sends.
+/// The status of a message sent by the SDK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "is", rename_all = "snake_case")]
 pub(super) enum SendStatus {
@@ -48,14 +49,14 @@ pub(super) enum SendStatus {
     Rejected { code: i32 },
 }
 
-/// What each process of the device starts with.
+/// The configuration with which each of the device's processes starts.
 pub(super) struct SdkLauncher {
     certificate: PathBuf,
     settings: String,
 }
 
 impl SdkLauncher {
-    /// The device of `credentials`, which has one chat.
+    /// Creates a launcher for the device in `credentials`, which has a single chat.
     pub(super) fn new(
         cluster: &TestCluster,
         credentials: &Credentials,
@@ -84,16 +85,16 @@ impl SdkLauncher {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
-            .context("cannot start Node.js")?;
+            .context("failed to start Node.js")?;
         Ok(SdkProcess {
-            input: child.stdin.take().context("no input")?,
-            output: BufReader::new(child.stdout.take().context("no output")?).lines(),
+            input: child.stdin.take().context("stdin is not piped")?,
+            output: BufReader::new(child.stdout.take().context("stdout is not piped")?).lines(),
             child,
         })
     }
 }
 
-/// One life of the device.
+/// A running SDK process.
 pub(super) struct SdkProcess {
     child: Child,
     input: ChildStdin,
@@ -101,26 +102,27 @@ pub(super) struct SdkProcess {
 }
 
 impl SdkProcess {
-    /// Gives the SDK a text to send, if there is one, and asks for the stored messages from the order `from` on.
+    /// Submits an optional text for the SDK to send, and requests the stored messages with an
+    /// `order` of at least `from`.
     pub(super) async fn send_request(&mut self, text: Option<String>, from: u64) -> Result<()> {
         let line = format!("{}\n", json!({ "text": text, "from": from }));
         let written = self.input.write_all(line.as_bytes()).await;
-        written.context("Node.js has ended")
+        written.context("Node.js has exited")
     }
 
-    /// The answer to [`Process::ask`].
+    /// Reads the response to [`SdkProcess::send_request`].
     pub(super) async fn read_snapshot(&mut self) -> Result<StoreSnapshot> {
         let line = with_timeout(
             DELIVERY_TIMEOUT,
-            "an answer of Node.js",
+            "a response from Node.js",
             self.output.next_line(),
         )
         .await??;
-        let line = line.context("Node.js has ended; `cargo xtask web` builds the SDK")?;
+        let line = line.context("Node.js has exited; build the SDK with `cargo xtask web`")?;
         Ok(serde_json::from_str(&line)?)
     }
 
-    /// Sends SIGKILL, and waits until the process has ended.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(super) async fn kill(mut self) -> Result<()> {
         Ok(self.child.kill().await?)
     }

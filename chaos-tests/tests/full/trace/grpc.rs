@@ -1,6 +1,7 @@
 //! Extracts the gRPC messages in one direction of a connection from the bytes of its system calls.
 //!
-//! Supports only what an HTTP/2 connection needs, once it is decrypted: DATA frames by stream, and gRPC's length prefix.
+//! Supports only what a decrypted HTTP/2 connection requires: DATA frames by stream, and the gRPC
+//! length prefix.
 
 use std::collections::HashMap;
 
@@ -9,7 +10,7 @@ const FRAME_HEADER_BYTES: usize = 9;
 const DATA_FRAME: u8 = 0;
 const MESSAGE_HEADER_BYTES: usize = 5;
 
-/// One direction of one connection.
+/// Decodes one direction of one connection.
 #[derive(Debug, Default)]
 pub(super) struct GrpcDecoder {
     bytes: Vec<u8>,
@@ -18,7 +19,7 @@ pub(super) struct GrpcDecoder {
 }
 
 impl GrpcDecoder {
-    /// Adds the bytes of one call, and returns the messages that they complete.
+    /// Appends the bytes of one system call and returns the messages that they complete.
     pub(super) fn feed(&mut self, bytes: &[u8]) -> Vec<Vec<u8>> {
         self.bytes.extend_from_slice(bytes);
         if !self.is_past_preface {

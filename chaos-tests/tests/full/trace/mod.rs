@@ -1,4 +1,5 @@
-//! Traces every system call of three real nodes: no answer leaves before its data is on the disk.
+//! Traces the system calls of three real nodes to check that no response is sent before its data is
+//! on disk.
 
 mod grpc;
 mod rules;
@@ -19,34 +20,35 @@ const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MESSAGES: usize = 40;
-/// The traced calls: reads and writes of files and sockets, and syncs.
+/// The traced system calls: file and socket reads and writes, and syncs.
 const TRACED_SYSCALLS: &str = "trace=write,writev,pwrite64,pwritev,sendto,sendmsg,read,readv,recvfrom,recvmsg,fsync,fdatasync";
-/// Maximum number of traced bytes, longer than any single write.
+/// Maximum number of bytes traced per call, larger than any single write.
 const TRACED_BYTES: &str = "4194304";
-/// A library that makes every sync do nothing (Debian's `libeatmydata1`).
+/// A library that turns every sync into a no-op (Debian's `libeatmydata1`).
 const NO_SYNC_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
 
-/// Goal: each vote and each entry is synced before its answer is sent, and *accepted* is sent only when two of three nodes
-/// have synced the message. Method: three nodes under strace. Messages one by one, a kill of the leader to cause votes, and
-/// more messages. Then the traces are checked against the three rules.
+/// Every vote and entry is synced before its response is sent, and *accepted* is sent only after
+/// two of three nodes have synced the message. Three nodes run under strace while messages are sent
+/// one at a time, with a leader kill in the middle to trigger votes. The traces are then checked
+/// against these three rules.
 #[tokio::test]
 async fn votes_and_entries_are_synced_before_response() -> Result<()> {
     let counts = trace_and_check(&[]).await?;
     println!(
-        "{} accepted answers, {} append answers and {} granted votes were each preceded by their sync",
+        "{} accepted responses, {} append responses and {} granted votes were each preceded by their sync",
         counts.accepted, counts.appends, counts.votes
     );
     Ok(())
 }
 
-/// Goal: the test above can fail. Method: the same with nodes whose syncs do nothing.
+/// The test above can fail: it does when syncs are no-ops.
 #[tokio::test]
 async fn detects_missing_syncs() -> Result<()> {
     ensure_installed("libeatmydata1", NO_SYNC_LIBRARY)?;
     match trace_and_check(&[("LD_PRELOAD", NO_SYNC_LIBRARY)]).await {
         Ok(_) => {
             bail!(
-                "every answer seemed to be synced although no data was, so the trace proves nothing"
+                "every response appeared to be synced although syncs were disabled, so the trace proves nothing"
             )
         }
         Err(error) => {
@@ -76,7 +78,7 @@ async fn trace_and_check(env: &[(&str, &str)]) -> Result<rules::CheckCounts> {
                 };
                 config.node(k, overrides)
             })
-            // Tracing slows a node down.
+            // Tracing slows nodes down.
             .ready_timeout(TIMEOUT)
             .toml("[raft]\nelection_timeout_ms = 1200\n")
     })?;
@@ -88,7 +90,8 @@ async fn trace_and_check(env: &[(&str, &str)]) -> Result<rules::CheckCounts> {
         .nodes()
         .iter()
         .map(|node| {
-            let text = fs::read_to_string(file(node.number())).context("no trace")?;
+            let text =
+                fs::read_to_string(file(node.number())).context("failed to read the trace")?;
             let ports = Ports {
                 client: node.client_address().port(),
                 peer: node.peer_address().port(),
@@ -125,7 +128,7 @@ async fn send_across_kill(cluster: &mut TestCluster) -> Result<Vec<String>> {
     let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
     listener.receive(MESSAGES, TIMEOUT).await?;
     record_drained(&cluster.history, &bob);
-    // strace writes the rest of its output when it ends.
+    // strace flushes its remaining output when it exits.
     cluster.local.kill_all().await?;
     Ok(ids)
 }
@@ -157,7 +160,10 @@ fn ensure_installed(package: &str, file: &str) -> Result<()> {
         let mut apt = Command::new("apt-get");
         apt.args(["install", "-y", "-q", "--no-install-recommends", package]);
         let is_installed = apt.output().is_ok_and(|output| output.status.success());
-        ensure!(is_installed, "{file} is needed: apt-get install {package}");
+        ensure!(
+            is_installed,
+            "{file} is required: apt-get install {package}"
+        );
     }
     Ok(())
 }

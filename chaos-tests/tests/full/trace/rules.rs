@@ -1,4 +1,4 @@
-//! The rules for the traces of three nodes: first sync, then answer.
+//! Checks in the system call traces of three nodes that each node syncs before it responds.
 
 use std::collections::HashMap;
 
@@ -17,13 +17,13 @@ use roost_proto::v1::{ServerFrame, Status};
 use super::grpc::GrpcDecoder;
 use super::syscalls::Call;
 
-/// Part of every error about a missing sync.
-pub(super) const NOT_SYNCED: &str = "left before it was synced";
+/// Phrase included in every error about a missing sync.
+pub(super) const NOT_SYNCED: &str = "was sent before the sync";
 const MAJORITY: usize = 2;
-/// The write-ahead log consists of blocks. Each begins with a header, which may be in the middle of a row.
+/// Block size of the write-ahead log. Each block starts with a header, which may split a row.
 const BLOCK_BYTES: usize = 32 << 10;
 const BLOCK_HEADER_BYTES: usize = 7;
-/// Length of a vote at the start of a vote request and of its answer: format, term, candidate, and a flag.
+/// Length of the vote that starts a vote request or response: format, term, candidate, and a flag.
 const VOTE_BYTES: usize = 18;
 
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ pub(super) struct Ports {
     pub(super) peer: u16,
 }
 
-/// How many times each rule was checked successfully.
+/// Number of successful checks of each rule.
 #[derive(Debug, Default)]
 pub(super) struct CheckCounts {
     pub(super) accepted: usize,
@@ -40,19 +40,19 @@ pub(super) struct CheckCounts {
     pub(super) votes: usize,
 }
 
-/// One node's calls, by their meaning.
+/// The system calls of one node, classified by purpose.
 #[derive(Debug)]
 pub(super) struct NodeTrace {
     name: String,
     /// Writes to the write-ahead log.
     writes: Vec<Call>,
     syncs: Vec<Call>,
-    /// Ids of accepted messages, and the time when the answer was sent.
+    /// IDs of accepted messages, each with the time its response was sent.
     accepted: Vec<(String, u64)>,
     exchanges: Vec<RaftExchange>,
 }
 
-/// A received Raft request and its answer.
+/// A received Raft request and its response.
 #[derive(Debug)]
 struct RaftExchange {
     replica: u64,
@@ -61,17 +61,18 @@ struct RaftExchange {
     responded_us: u64,
 }
 
-/// What one end of a connection between nodes has sent.
+/// Decryption state for both directions of a peer connection.
 #[derive(Default)]
 struct TlsConnection {
-    /// Identifies the connection. Known once its caller has sent something.
+    /// TLS client random that identifies the connection. Set once the connecting node has sent
+    /// data.
     random: Option<[u8; 32]>,
     received: peer_capture::Decryptor,
     sent: peer_capture::Decryptor,
 }
 
 impl TlsConnection {
-    /// The data that a call has sent or received on a connection that another node opened.
+    /// Decrypts the data that a system call sent or received on an inbound peer connection.
     fn decrypt(&mut self, sent: bool, bytes: &[u8], keys: &KeyLog) -> Vec<u8> {
         if !sent && self.random.is_none() {
             self.random = peer_capture::client_random(bytes);
@@ -86,11 +87,11 @@ impl TlsConnection {
     }
 }
 
-/// Raft requests without an answer so far, by connection and number.
+/// Raft requests awaiting a response, by connection and request ID.
 type PendingRequests = HashMap<(String, u64), (u64, Body)>;
 
 impl NodeTrace {
-    /// `keys` are those of the connections between the nodes.
+    /// Classifies a node's system calls. `keys` holds the TLS keys of the peer connections.
     pub(super) fn new(name: &str, ports: Ports, calls: Vec<Call>, keys: &KeyLog) -> Self {
         let mut trace = Self {
             name: name.to_owned(),
@@ -142,7 +143,7 @@ impl NodeTrace {
             }
             return;
         }
-        // Requests arrive, and answers leave, on connections that other nodes opened.
+        // A node receives requests and sends responses on inbound connections.
         let Some(frame) = is_on_port(ports.peer)
             .then(|| Frame::decode(message).ok())
             .flatten()
@@ -183,7 +184,7 @@ impl NodeTrace {
         }
     }
 
-    /// Whether a write that contains `bytes` was synced before this time.
+    /// Whether a write containing `bytes` was synced before `before_us`.
     fn is_synced(&self, bytes: &[u8], before_us: u64) -> bool {
         let write = self
             .writes
@@ -198,7 +199,7 @@ impl NodeTrace {
     }
 }
 
-/// The data that a call wrote at this offset of a write-ahead log, without the headers of blocks.
+/// Removes the block headers from data that was written at `offset` in a write-ahead log.
 fn strip_block_headers(data: &[u8], offset: usize) -> Vec<u8> {
     let at = (offset..).zip(data);
     at.filter(|(at, _)| at % BLOCK_BYTES >= BLOCK_HEADER_BYTES)
@@ -217,7 +218,7 @@ fn contains(data: &[u8], bytes: &[u8]) -> bool {
     data.windows(bytes.len()).any(|window| window == bytes)
 }
 
-/// Checks the traces against the rules. Also fails if a rule was never applied.
+/// Checks the traces against the rules. Also fails if a rule was never exercised.
 pub(super) fn check(nodes: &[NodeTrace], ids: &[String]) -> Result<CheckCounts> {
     let mut counts = CheckCounts::default();
     for node in nodes {
@@ -233,14 +234,14 @@ pub(super) fn check(nodes: &[NodeTrace], ids: &[String]) -> Result<CheckCounts> 
                 Body::Vote(request) => {
                     counts.votes += check_vote(node, exchange, request)?;
                 }
-                // Answers to pre-votes and snapshot chunks promise no synced data.
+                // Responses to pre-votes and snapshot chunks do not guarantee durability.
                 _ => {}
             }
         }
     }
     ensure!(
         counts.accepted >= ids.len() && counts.appends >= ids.len() && counts.votes > 0,
-        "the traces do not contain enough answers: {counts:?}"
+        "too few responses in the traces: {counts:?}"
     );
     Ok(counts)
 }
@@ -252,13 +253,14 @@ fn check_accepted(nodes: &[NodeTrace], id: &str, sent_us: u64) -> Result<()> {
     let count = synced.count();
     ensure!(
         count >= MAJORITY,
-        "the answer `accepted` to {id} {NOT_SYNCED}: only {count} of {} nodes had synced it",
+        "the `accepted` response to {id} {NOT_SYNCED}: only {count} of {} nodes had synced the message",
         nodes.len()
     );
     Ok(())
 }
 
-/// Checks a follower's answer to received entries. Returns how many of the test's messages were among them.
+/// Checks a follower's response to appended entries. Returns the number of test messages among
+/// them.
 fn check_append(
     node: &NodeTrace,
     exchange: &RaftExchange,
@@ -270,7 +272,7 @@ fn check_append(
     for id in test_ids {
         ensure!(
             node.is_synced(id.as_bytes(), exchange.responded_us),
-            "the answer of {} to the entry of {id} {NOT_SYNCED}",
+            "the response of {} to the entry for {id} {NOT_SYNCED}",
             node.name
         );
         count += 1;
@@ -278,18 +280,18 @@ fn check_append(
     Ok(count)
 }
 
-/// Checks that a granted vote is in the log as it was requested, under the replica's id and the ordinal 1. A vote that is
-/// granted again need not be written again, and a rejected vote is not written.
+/// Checks that a granted vote was logged as requested, under the replica's ID and ordinal 1. A
+/// repeated grant need not be written again, and a rejected vote is not written.
 fn check_vote(node: &NodeTrace, exchange: &RaftExchange, request: &[u8]) -> Result<usize> {
     ensure!(
         request.len() > VOTE_BYTES && exchange.response.len() > VOTE_BYTES,
-        "a vote request or its answer has an unexpected format"
+        "unexpected format of a vote request or response"
     );
     let granted = exchange.response[VOTE_BYTES] == 1;
     if !granted {
         return Ok(0);
     }
-    // Key and value, each after its length. The vote is between the value's version and its checksum.
+    // Length-prefixed key and value. The vote lies between the value's version and its checksum.
     let mut row = vec![9];
     row.extend(exchange.replica.to_be_bytes());
     row.extend([1, 1 + VOTE_BYTES as u8 + 4, 1]);
@@ -302,8 +304,8 @@ fn check_vote(node: &NodeTrace, exchange: &RaftExchange, request: &[u8]) -> Resu
     Ok(1)
 }
 
-/// Goal: a granted vote that was never written is detected, even beside a vote that was. Method: the log contains the vote
-/// of one replica. Another replica granted the same candidate its vote, too.
+/// A granted vote that was never written is detected, even if the log contains another replica's
+/// vote for the same candidate.
 #[test]
 fn each_granted_vote_requires_its_own_write() {
     const REPLICA: u64 = 7;

@@ -1,4 +1,4 @@
-//! Parses lines of `strace -f -yy -xx -ttt -T` into calls.
+//! Parses the output of `strace -f -yy -xx -ttt -T` into system calls.
 
 use std::collections::HashMap;
 
@@ -14,7 +14,7 @@ pub(super) struct Call {
     pub(super) succeeded: bool,
 }
 
-/// All calls, ordered by their start.
+/// Returns all calls, ordered by start time.
 pub(super) fn parse(text: &str) -> Vec<Call> {
     let mut unfinished: HashMap<&str, (u64, String)> = HashMap::new();
     let mut calls = Vec::new();
@@ -54,7 +54,7 @@ fn parse_call(start_us: u64, text: &str) -> Option<Call> {
     let (value, duration) = result.rsplit_once('<')?;
     let duration_us = duration.trim_end().strip_suffix('>')?.replace('.', "");
     let returned: i64 = value.split_whitespace().next()?.parse().ok()?;
-    // A call that only looks at data, which another call then reads.
+    // Skip peeks, because a later call reads the same data.
     if arguments.contains("MSG_PEEK") {
         return None;
     }
@@ -80,13 +80,13 @@ fn parse_file(arguments: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&unescape(label)).into_owned())
 }
 
-/// All text between double quotes.
+/// Decodes and concatenates all double-quoted strings.
 fn parse_strings(arguments: &str) -> Vec<u8> {
     let quoted = arguments.split('"').skip(1).step_by(2);
     quoted.flat_map(unescape).collect()
 }
 
-/// Decodes `\x68\x69`. Text in another format is not relevant here.
+/// Decodes escapes such as `\x68\x69`, and ignores all other text.
 fn unescape(text: &str) -> Vec<u8> {
     let escapes = text.split("\\x").skip(1);
     escapes
@@ -94,7 +94,7 @@ fn unescape(text: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Goal and method: parse a plain line, and a call that is interrupted by another thread, as strace writes them.
+/// Parses both a plain line and a call that strace split because another thread interrupted it.
 #[test]
 fn parses_plain_and_interrupted_calls() {
     let text = "\

@@ -1,5 +1,5 @@
-//! Bounded amplification: what one user writes to the queues of others stays within a multiple of
-//! that user's rates, and within a fair share of each queue.
+//! Bounded amplification: one user's writes to other users' queues stay within a multiple of that
+//! user's rate limits, and within a fair share of each queue.
 
 use std::collections::BTreeSet;
 
@@ -15,13 +15,13 @@ use super::requests::{Generator, RequestKind};
 use super::wire::Grpc;
 use super::{Barrier, add_users, hello, start};
 
-/// Requests of each kind in a flood.
+/// Number of requests of each kind in a flood.
 const REQUESTS: usize = 300;
 
-/// Groups that the attacker owns before a flood.
+/// Number of groups that the attacker owns before a flood.
 const GROUPS: usize = 4;
 
-/// Creates groups of the attacker and the victims, and returns a generator that aims at them.
+/// Creates groups with the attacker and the victims, and returns a generator that targets them.
 async fn prepare(grpc: &Grpc, attacker: &Credentials, victims: &[String]) -> Result<Generator> {
     let address = |number| format!("group.{}-{number}", &attacker.user[1..]);
     let groups: Vec<String> = (0..GROUPS).map(address).collect();
@@ -51,7 +51,7 @@ async fn flood(
         let responses: Vec<_> = calls.buffer_unordered(100).try_collect().await?;
         return Ok(responses.iter().flatten().count() as u64);
     }
-    // Sessions that end at once do not wait for their charges.
+    // Sessions that close immediately do not wait to be charged.
     for (number, frames) in requests.chunks(REQUESTS / 10).enumerate() {
         let mut session = grpc.session(hello(attacker, true)).await?;
         frames.iter().for_each(|frame| session.send(frame));
@@ -62,7 +62,7 @@ async fn flood(
     Ok(0)
 }
 
-/// Returns the entries and the bytes in the queues of these users.
+/// Returns the total number of entries and bytes in the queues of these users.
 async fn queue_usage(cluster: &TestCluster, users: &[String]) -> Result<(u64, u64)> {
     let users: BTreeSet<_> = users.iter().collect();
     let mut sum = (0, 0);
@@ -80,14 +80,15 @@ async fn no_request_writes_more_than_a_multiple_of_the_rate_limits() -> Result<(
     const VICTIMS: u64 = 30;
     const MESSAGES_PER_SECOND: u64 = 10;
     const BYTES_PER_SECOND: u64 = 20_000;
-    // The largest entry that the generator causes, and the commands that may be in flight.
+    // The largest entry that the generator produces, and the number of commands that may be in
+    // flight.
     const ENTRY_BYTES: u64 = 2_400;
     const IN_FLIGHT: u64 = 4;
     let rates = format!(
         "[session]\nmessages_per_second = {MESSAGES_PER_SECOND}\nbytes_per_second = {BYTES_PER_SECOND}"
     );
     let (cluster, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
-    // Returns what one kind of request writes, in percent of the allowed entries or bytes.
+    // Measures the writes of one kind of request, as a percentage of the allowed entries or bytes.
     let measure = async |(number, kind): (usize, RequestKind)| {
         let first = number * (VICTIMS as usize + 1);
         let mut victims = add_users(&cluster, first..first + VICTIMS as usize + 1).await?;
@@ -101,7 +102,8 @@ async fn no_request_writes_more_than_a_multiple_of_the_rate_limits() -> Result<(
         let mut generator = prepare(&grpc, &attacker, &victims).await?;
         let changes = flood(&grpc, &attacker, &mut generator, &kind).await?;
         barrier.wait().await?;
-        // The multiples of `docs/SECURITY.md`. A burst is 10 s, and the debt may be 1 s.
+        // The multiples come from `docs/SECURITY.md`. The burst allowance is 10 s, plus up to 1 s
+        // of debt.
         let seconds = 10 + 1 + started.elapsed().as_secs() + 1;
         let entries_max = 11 * MESSAGES_PER_SECOND * seconds + changes + IN_FLIGHT * 2 * VICTIMS;
         let bytes_max = 2 * BYTES_PER_SECOND * seconds + IN_FLIGHT * VICTIMS * ENTRY_BYTES;
@@ -113,13 +115,13 @@ async fn no_request_writes_more_than_a_multiple_of_the_rate_limits() -> Result<(
     let mut percents: Vec<_> = kinds.buffer_unordered(4).try_collect().await?;
     percents.sort_by(|a, b| b.cmp(a));
     println!("percent of the limit: {:?}", &percents[..5]);
-    ensure!(percents[0].0 <= 100, "a flood exceeds the limit");
-    ensure!(percents[0].0 >= 25, "no flood comes near the limit");
+    ensure!(percents[0].0 <= 100, "a flood exceeded the limit");
+    ensure!(percents[0].0 >= 25, "no flood came close to the limit");
     cluster.tear_down().await
 }
 
-/// Method: the attacker collects many groups at no cost, and then leaves them all at once. Whatever
-/// groups are left, the deletion of the account leaves with one notice per member.
+/// The attacker joins many groups at no cost, then leaves them all concurrently. Deleting the
+/// account leaves the remaining groups, with one notice per member.
 #[tokio::test]
 async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     const GROUPS: u64 = 100;
@@ -175,14 +177,14 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     grpc.call_ok(attacker, "DeleteAccount", &delete).await?;
     barrier.wait().await?;
     let entries = queue_usage(&cluster, victims).await?.0 - before;
-    ensure!(entries == GROUPS * VICTIMS, "{entries} entries in all");
+    ensure!(entries == GROUPS * VICTIMS, "{entries} entries in total");
     cluster.tear_down().await
 }
 
 #[tokio::test]
 async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
     const ENTRIES_MAX: u64 = 160;
-    // An eighth is not counted, and one user gets half of the rest.
+    // An eighth of the queue is not counted, and one user gets half of the rest.
     const SHARE: u64 = ENTRIES_MAX / 8 + (ENTRIES_MAX - ENTRIES_MAX / 8) / 2;
     let settings = format!(
         "[queue]\nentries_max = {ENTRIES_MAX}\n[session]\nmessages_per_second = 0\nbytes_per_second = 0"
@@ -195,7 +197,7 @@ async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
         let (attacker, victim) = (&pair[0], [pair[1].user.clone()]);
         let grpc = Grpc::connect(&cluster).await?;
         let mut generator = prepare(&grpc, attacker, &victim).await?;
-        // Messages then take whatever the first flood has left of the attacker's share.
+        // Follow up with messages, which use whatever remains of the attacker's share.
         for kind in [kind].into_iter().chain(send).chain(send) {
             flood(&grpc, attacker, &mut generator, kind).await?;
         }

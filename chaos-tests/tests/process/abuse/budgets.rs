@@ -1,4 +1,4 @@
-//! Shared budgets are spent only by work that was done, and no single source can exhaust them.
+//! Shared budgets are charged only for work that was done, and no single source can exhaust them.
 
 use std::cell::Cell;
 
@@ -18,7 +18,7 @@ use super::requests::{Generator, RequestKind};
 use super::wire::{Grpc, frame};
 use super::{add_users, hello, log_in_xmpp, phone, query, start};
 
-/// Settings that let a test choose its address, with the default SMS budget.
+/// Settings that let a test choose its client address, with the default SMS budget.
 pub(super) const BEHIND_PROXY: &str = r#"
 proxy = { trusted = ["127.0.0.0/8"], client = "x-forwarded-for" }
 sms = { per_day_max = 1000 }
@@ -38,8 +38,8 @@ pub(super) async fn request_pin(
     Ok(response.map(|_| request))
 }
 
-/// Method: a stranger repeats every call, with few numbers and each secret twice, so that most are
-/// rejected or change nothing. Then others use up the rest of the budget.
+/// An unauthenticated client repeats every call with only a few numbers and uses each secret twice,
+/// so most calls are rejected or have no effect. Other clients then use up the rest of the budget.
 #[tokio::test]
 async fn only_sent_sms_count_against_the_budget() -> Result<()> {
     const PER_DAY: usize = 50;
@@ -75,7 +75,7 @@ async fn only_sent_sms_count_against_the_budget() -> Result<()> {
 #[tokio::test]
 async fn sms_fair_share_applies_to_every_address_format() -> Result<()> {
     const SHARE: usize = 30;
-    // Each makes a new address of one customer.
+    // Each function generates addresses that belong to a single customer.
     let sources: [fn(usize) -> String; 6] = [
         |_| "192.0.2.1".to_owned(),
         |_| "::ffff:192.0.2.2".to_owned(),
@@ -97,11 +97,11 @@ async fn sms_fair_share_applies_to_every_address_format() -> Result<()> {
     cluster.tear_down().await
 }
 
-/// Method: one user logs in on more connections than the port has room for, with and without a
-/// session. Then others connect.
+/// Other users can still connect after one user has logged in on more connections than the port
+/// allows, with and without sessions.
 #[tokio::test]
 async fn one_user_cannot_exhaust_the_connection_limit() -> Result<()> {
-    // The port has room for 1,024 connections besides the sessions.
+    // The port allows 1,024 connections in addition to the sessions.
     const CONNECTIONS: usize = 1_200;
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
     let files = rustix::process::Rlimit {
@@ -128,7 +128,7 @@ async fn one_user_cannot_exhaust_the_connection_limit() -> Result<()> {
     cluster.tear_down().await
 }
 
-/// Returns the paths of the links for uploading and downloading a new file (XEP-0363).
+/// Returns the upload and download paths for a new file (XEP-0363).
 pub(super) async fn request_slot(owner: &mut XmppClient, bytes: usize) -> Result<(String, String)> {
     let request = format!(
         "<iq type='get' id='slot' to='localhost'>\
@@ -147,7 +147,7 @@ pub(super) async fn upload(cluster: &TestCluster, path: &str, bytes: usize) -> R
     Ok(())
 }
 
-/// Method: one address starts downloads of several users' files, and reads none.
+/// One address starts downloading the files of several users, and reads none of the responses.
 #[tokio::test]
 async fn limits_transfers_per_network_across_all_links() -> Result<()> {
     const SHARE: usize = 64;
@@ -171,7 +171,7 @@ async fn limits_transfers_per_network_across_all_links() -> Result<()> {
     cluster.tear_down().await
 }
 
-/// Method: if the rate were shared between transfers, the largest upload would end last.
+/// If bandwidth were shared per transfer instead of per user, the largest upload would finish last.
 #[tokio::test]
 async fn upload_bandwidth_is_shared_fairly_between_users() -> Result<()> {
     const UPLOADS: usize = 16;
@@ -199,10 +199,10 @@ async fn upload_bandwidth_is_shared_fairly_between_users() -> Result<()> {
     cluster.tear_down().await
 }
 
-/// Method: two nodes have nothing to do, and at the third a service opens 1,000 sessions.
+/// Two nodes are idle while a service account opens 1,000 sessions on the third.
 #[tokio::test]
 async fn sessions_of_one_user_do_not_trigger_rebalancing() -> Result<()> {
-    /// Balancing starts after 5 s, and looks at the last 4 s.
+    /// Balancing starts after 5 s, and considers the last 4 s.
     const BALANCING_MS: u64 = 12_000;
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
     let (grpc, bot) = (

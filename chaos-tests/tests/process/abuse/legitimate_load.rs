@@ -1,4 +1,4 @@
-//! Honest crowds get through the default limits.
+//! The default limits allow legitimate bursts of load.
 
 use anyhow::{Result, anyhow, ensure};
 use futures::future::try_join_all;
@@ -17,7 +17,7 @@ use super::{accounts, add_users, hello, phone, start};
 async fn gateway_reconnects_100_sessions_on_one_connection() -> Result<()> {
     let (cluster, _phones) = start(Setup::nodes(1)).await?;
     let users = add_users(&cluster, 0..100).await?;
-    // The node finds all requests at once.
+    // Pause the node so that it receives all requests simultaneously.
     cluster.local.node(1).pause()?;
     let grpc = Grpc::connect(&cluster).await?;
     let mut sessions = Vec::new();
@@ -32,7 +32,7 @@ async fn gateway_reconnects_100_sessions_on_one_connection() -> Result<()> {
     cluster.finish().await
 }
 
-/// Method: the calls have no retries, so none of them had to wait.
+/// The calls are not retried, so success means that none was rate limited.
 #[tokio::test]
 async fn five_hundred_users_join_through_one_invite_link() -> Result<()> {
     let (cluster, _phones) = start(Setup::nodes(1)).await?;
@@ -52,8 +52,8 @@ async fn five_hundred_users_join_through_one_invite_link() -> Result<()> {
     cluster.finish().await
 }
 
-/// Method: the address book takes the whole lookup budget. The later groups exceed the teacher's
-/// rate, so the client library has to wait.
+/// The address book consumes the entire lookup budget. The later groups exceed the teacher's rate
+/// limit, so the client library has to wait.
 #[tokio::test]
 async fn teacher_creates_several_groups_from_the_same_500_contacts() -> Result<()> {
     let (cluster, _phones) = start(Setup::nodes(1)).await?;
@@ -71,7 +71,7 @@ async fn teacher_creates_several_groups_from_the_same_500_contacts() -> Result<(
     cluster.finish().await
 }
 
-/// Method: 20 people at a time, without retries. Every tenth needs a second SMS.
+/// Users sign up 20 at a time, without retries. Every tenth user needs a second SMS.
 #[tokio::test]
 async fn office_of_300_signs_up_from_one_address() -> Result<()> {
     let (cluster, phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
@@ -79,7 +79,7 @@ async fn office_of_300_signs_up_from_one_address() -> Result<()> {
         let office = Grpc::connect(&cluster)
             .await?
             .with_forwarded_for("192.0.2.1");
-        let rejected = |error| anyhow!("person {number}: {error:?}");
+        let rejected = |error| anyhow!("user {number}: {error:?}");
         if number % 10 == 0 {
             let mistyped = request_pin(&office, 1_000 + number).await?;
             mistyped.map_err(rejected)?;

@@ -1,6 +1,7 @@
-//! Bounded memory per connection, as the kernel counts it for a node with TLS.
+//! Memory per connection is bounded, as measured by the kernel for a node with TLS.
 //!
-//! Each case starts its own node, because memory that one case has freed would hide the next one.
+//! Each case starts its own node, because memory freed by one case would mask the growth in the
+//! next.
 
 use std::any::Any;
 use std::fs;
@@ -31,39 +32,39 @@ use super::wire::{self, Duplex, Grpc, exchange, frame, framed, websocket_frame};
 use super::{accounts, add_users, hello, log_in_xmpp, send_texts, start};
 use crate::invalid_connections::PREFACE;
 
-/// The limits of `docs/SECURITY.md` for a hostile connection with at most one session, in KiB.
+/// Limits from `docs/SECURITY.md` for a hostile connection with at most one session, in KiB.
 const UNAUTHENTICATED_KIB_MAX: u64 = 2 << 10;
 const USER_KIB_MAX: u64 = 12 << 10;
 
-/// The same while a user has the maximum number of large responses in progress.
+/// Limit per connection while a user has the maximum number of large responses in progress.
 const LARGE_READS_KIB_MAX: u64 = 32 << 10;
 
-const LARGE_READS: &str = "unread lists of pictures";
+const LARGE_READS: &str = "unread avatar lists";
 
-/// The average over all devices of a user that do not read their messages.
+/// Limit on the average across all of a user's devices that do not read their messages.
 const EXTRA_DEVICE_KIB_MAX: u64 = 2 << 10;
 
-/// The average over all sessions of a user that hold an incomplete frame, and over all of a user's
+/// Limit on the average across a user's sessions that hold an incomplete frame, and across a user's
 /// unread downloads.
 const EXTRA_REQUEST_KIB_MAX: u64 = 512;
 
-/// Hostile connections per case, and the bytes that each tries to send.
+/// Number of hostile connections per case, and the number of bytes that each tries to send.
 const CONNECTIONS: usize = 6;
 const FLOOD_BYTES: usize = 24 << 20;
 
-/// A write that takes this long counts as blocked by the node.
+/// Time after which a write is considered blocked by the node.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 
-/// Streams that a hostile connection tries to open.
+/// Number of streams that a hostile connection tries to open.
 const STREAMS: usize = 3_000;
 
-/// Users with the largest possible picture, enough for the largest response.
+/// Number of users with a maximum-size avatar, enough to produce the largest response.
 const AVATARS: usize = 32;
 
-/// Whatever keeps a connection open.
+/// Keeps a connection open until dropped.
 type ConnectionGuard = Box<dyn Any>;
 
-/// A way to have a session.
+/// A transport that can carry a session.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Transport {
     Grpc,
@@ -123,10 +124,10 @@ impl Transport {
         }
     }
 
-    /// Opens a connection other than gRPC, with a session if there is a user.
+    /// Opens a non-gRPC connection, and starts a session if `user` is given.
     async fn open(self, cluster: &TestCluster, user: Option<&User>) -> Result<Box<dyn Duplex>> {
         let (mut stream, header) = match self {
-            Self::Grpc => bail!("gRPC has its own client"),
+            Self::Grpc => bail!("gRPC uses a separate client"),
             Self::WebSocket => (wire::websocket(cluster, "/session").await?, ""),
             Self::Xmpp => (
                 wire::connect(cluster, cluster.local.node(1).xmpps_address()).await?,
@@ -180,7 +181,8 @@ impl Transport {
         Ok(Box::new(stream))
     }
 
-    /// Returns the floods of a client that never reads: a name, a prefix, and what is repeated.
+    /// Returns the floods for a client that never reads, each as a name, a prefix, and the bytes to
+    /// repeat.
     fn floods(self) -> Vec<(&'static str, Vec<u8>, Vec<u8>)> {
         let repeat = |name, message: &[u8]| (name, Vec::new(), self.wrap(message));
         let mut floods = Vec::new();
@@ -270,14 +272,20 @@ impl MemoryProbe {
     }
 
     fn reset(&mut self) -> Result<()> {
-        let pid = self.cluster.local.node(1).pid().context("no process")?;
+        let pid = self
+            .cluster
+            .local
+            .node(1)
+            .pid()
+            .context("the node is not running")?;
         // Sets the peak to the current size (proc_pid_clear_refs(5)).
         fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
         self.before_kib = self.cluster.memory_kib(1)?;
         Ok(())
     }
 
-    /// Stops the node. Returns a complaint if its connections took more than `kib_max` each.
+    /// Stops the node. Returns a description of the violation if its connections used more than
+    /// `kib_max` each.
     async fn check(
         self,
         case: &str,
@@ -308,7 +316,9 @@ fn assumed_session_kib() -> Result<u64> {
     let mut lines = reference.lines();
     let setting = lines.find(|line| line.starts_with("| `session.sessions_max`"));
     let number = setting.and_then(|line| line.split_once(" KiB each")?.0.rsplit(' ').next());
-    Ok(number.context("the reference names no size")?.parse()?)
+    Ok(number
+        .context("no session size found in the reference manual")?
+        .parse()?)
 }
 
 #[tokio::test]
@@ -334,8 +344,8 @@ async fn idle_session_fits_the_memory_assumed_by_sessions_max() -> Result<()> {
     Ok(())
 }
 
-/// Method: the queues hold more than a window of the text that XML escapes most. Then several
-/// users connect one device each, or one user all of theirs.
+/// The queues hold more than one window of the text that XML escaping expands most. Then either
+/// several users connect one device each, or one user connects all of their devices.
 #[tokio::test]
 async fn unread_messages_use_bounded_memory_on_every_transport() -> Result<()> {
     let mut violations = Vec::new();
@@ -392,11 +402,11 @@ async fn floods_and_endless_requests_use_bounded_memory_on_every_transport() -> 
 /// The behavior of a hostile gRPC client on each stream of one connection.
 #[derive(Clone, Debug)]
 enum StreamAttack {
-    /// Calls these methods in turn with a request that lacks its last byte.
+    /// Calls these methods in turn with a truncated request.
     Incomplete(Vec<String>),
     /// Calls these methods in turn with this request, and does not read the responses.
     Unread(Vec<String>, Vec<u8>),
-    /// Sends this frame again and again in one session.
+    /// Sends this frame repeatedly in one session.
     Session(Vec<u8>),
 }
 
@@ -429,7 +439,7 @@ impl StreamAttack {
         }
         let profile = vec!["/roost.accounts.v1.Accounts/GetProfile".to_owned()];
         let own = Self::Unread(profile, user.to_owned().encode_to_vec());
-        all.push(("unread pictures".to_owned(), own));
+        all.push(("unread avatars".to_owned(), own));
         let profiles = vec!["/roost.accounts.v1.Accounts/GetProfiles".to_owned()];
         let users = (0..AVATARS).map(super::phone).collect();
         let many = Self::Unread(profiles, GetProfilesRequest { users }.encode_to_vec());
@@ -445,7 +455,7 @@ impl StreamAttack {
         device: Option<&Credentials>,
     ) -> Result<ConnectionGuard> {
         let stream = wire::connect(cluster, cluster.local.node(1).client_address()).await?;
-        // A window of one byte makes the node produce each response, and keeps it from sending it.
+        // With a one-byte window, the node produces each response but cannot send it.
         let grpc = Grpc::from_stream(stream, 1).await?;
         if let Some(device) = device {
             grpc.call_ok(device, "ListDevices", &ListDevicesRequest {})
@@ -467,7 +477,7 @@ impl StreamAttack {
         };
         let mut streams = Vec::new();
         for path in paths.iter().cycle().take(STREAMS) {
-            // The node may close the connection, or allow no further stream.
+            // The node may close the connection or reject further streams.
             let opened = timeout(BLOCKED_AFTER, grpc.open(device, path)).await;
             let Ok(Ok((mut response, mut request))) = opened else {
                 break;
@@ -518,8 +528,8 @@ async fn incomplete_and_unread_calls_use_bounded_memory_for_every_method() -> Re
     Ok(())
 }
 
-/// Method: one user opens nearly all of their sessions on one connection. Each gets the beginning
-/// of a frame of the largest size that the node accepts, or of a larger one.
+/// One user opens nearly the maximum number of sessions on one connection. Each session sends the
+/// start of a frame that is at or above the node's maximum frame size.
 #[tokio::test]
 async fn incomplete_frames_in_many_sessions_use_bounded_memory() -> Result<()> {
     const SESSIONS: usize = 60;
@@ -571,8 +581,8 @@ async fn many_unread_downloads_use_bounded_memory() -> Result<()> {
     Ok(())
 }
 
-/// Method: every protocol's beginning is sent to every port of the node's settings, with and
-/// without TLS, followed by endless bytes.
+/// Sends the preamble of every protocol to every configured port, with and without TLS, followed by
+/// an endless stream of bytes.
 #[tokio::test]
 async fn endless_handshake_uses_bounded_memory_on_every_listener() -> Result<()> {
     let settings_frame = b"\0\0\0\x04\0\0\0\0\0";
@@ -604,13 +614,13 @@ async fn endless_handshake_uses_bounded_memory_on_every_listener() -> Result<()>
             prefix,
             repeated,
         ));
-        // Not every port has TLS, or accepts this client.
+        // Some ports have no TLS or reject this client.
         if let Ok(Ok(stream)) = timeout(BLOCKED_AFTER, wire::connect(&probe.cluster, port)).await {
             floods.push(flood(stream, prefix, repeated));
         }
     }
     let held = futures::future::join_all(floods).await;
-    // One connection that kept its flood would raise the average above this.
+    // A single connection that buffered its flood would raise the average above this.
     let kib_max = (FLOOD_BYTES >> 10) as u64 / held.len() as u64;
     let violation = probe.check("greetings", held, kib_max).await?;
     ensure!(violation.is_none(), "{violation:?}");

@@ -1,6 +1,6 @@
-//! The abuse limits of `docs/SECURITY.md`, and the honest crowds that must get through them.
+//! The abuse limits in `docs/SECURITY.md`, and the legitimate load that they must allow.
 //!
-//! The tests take their requests from the protocol descriptors and from the node's sources, so
+//! The tests derive their requests from the protocol descriptors and the node's source code, so
 //! they also cover requests that are added later.
 
 mod amplification;
@@ -25,7 +25,7 @@ use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{self, Attach, Hello, client_frame};
 use wire::{Grpc, Session};
 
-/// Starts one node that can send SMS. Unlike in other tests, its message rates are in force.
+/// Starts one node that can send SMS. Unlike in other tests, message rate limits are enforced.
 async fn start(setup: Setup) -> Result<(TestCluster, SmsInbox)> {
     let mut phones = SmsInbox::start().await?;
     let mut cluster = TestCluster::prepare(setup, |config| phones.configure(config))?;
@@ -54,7 +54,7 @@ async fn add_users(
         .await
 }
 
-/// Returns the client library's entry point for calls to the first node.
+/// Returns an accounts client for the first node.
 fn accounts(cluster: &TestCluster) -> Result<Accounts> {
     let server = cluster.local.node(1).client_url();
     Ok(Accounts::new(vec![server])?.trust(cluster.trust()))
@@ -70,7 +70,7 @@ fn hello(device: &Credentials, attach: bool) -> Hello {
     }
 }
 
-/// Returns the message at this position of a chain.
+/// Returns a `Send` frame of kind `Text` at this producer position.
 fn text_frame(to: String, position: u64, body: Vec<u8>) -> Result<v1::ClientFrame> {
     Ok(wire::frame(client_frame::Frame::Send(v1::Send {
         id: format!("text-{position}"),
@@ -84,7 +84,7 @@ fn text_frame(to: String, position: u64, body: Vec<u8>) -> Result<v1::ClientFram
     })))
 }
 
-/// Sends `count` messages with this body, which must all be accepted.
+/// Sends `count` messages with this body, and fails unless all are accepted.
 async fn send_texts(
     cluster: &TestCluster,
     from: &Credentials,
@@ -122,7 +122,7 @@ async fn query(client: &mut XmppClient, id: &str, iq: &str) -> Result<String> {
     }
 }
 
-/// Waits for the asynchronous effects of earlier requests in a cluster with one shard.
+/// Waits for the asynchronous effects of earlier requests in a single-shard cluster.
 struct Barrier {
     grpc: Grpc,
     owner: Credentials,
@@ -133,7 +133,7 @@ struct Barrier {
 
 impl Barrier {
     async fn new(cluster: &TestCluster) -> Result<Self> {
-        // The canary's prefix exempts the account from the message rates.
+        // The canary prefix exempts the account from the message rate limits.
         let name = format!("canary-{:x}", rand::random::<u32>());
         let owner = cluster.add_device(&name, "phone").await?;
         let grpc = Grpc::connect(cluster).await?;
@@ -153,8 +153,8 @@ impl Barrier {
         })
     }
 
-    /// Sends notices through the outbox, behind all rows that are there. A new member takes three
-    /// trips: the invitation, its answer, and the notice to the others.
+    /// Sends notices through the outbox, behind all existing rows. Adding a member takes three
+    /// trips: the invitation, its response, and the notice to the other members.
     async fn wait(&mut self) -> Result<()> {
         for _ in 0..3 {
             self.renames += 1;

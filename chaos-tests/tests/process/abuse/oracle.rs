@@ -1,8 +1,8 @@
-//! No account oracle: a user whose lookup budget is spent cannot tell whether a stranger has an
-//! account.
+//! No account enumeration: a user who has exhausted their lookup budget cannot determine whether a
+//! stranger has an account.
 //!
-//! Two clusters differ only in whether the stranger has one. The attacker sends the same requests
-//! to both, and everything that comes back must be equal apart from times and random values.
+//! Two clusters differ only in whether the stranger has an account. The attacker sends the same
+//! requests to both, and all responses must be identical except for timestamps and random values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,10 +30,10 @@ const ATTACKER: &str = "+4915200000001";
 const STRANGER: &str = "+4915200000002";
 const GROUP: &str = "group.own";
 
-/// A topic that the stranger publishes for everybody, and those of the profile.
+/// A topic that the stranger publishes with open access, and a profile topic.
 const TOPICS: [&str; 2] = ["keys", "http://jabber.org/protocol/nick"];
 
-/// Generated requests per field of a request, and at most.
+/// Number of requests generated per field of a request kind, and the maximum per kind.
 const REQUESTS_PER_FIELD: usize = 8;
 const REQUESTS_MAX: usize = 100;
 
@@ -43,16 +43,17 @@ struct Fixture {
     grpc: Grpc,
     barrier: Barrier,
     attacker: Credentials,
-    /// A session that began before the budget was spent.
+    /// A session that was opened before the budget was exhausted.
     early_session: Session,
-    /// Another device of the attacker, which gets all notices, copies, receipts and signals.
+    /// The attacker's second device, which receives all notices, copies, receipts and ephemeral
+    /// events.
     observer: Session,
     xmpp: XmppClient,
     _stranger: Option<XmppClient>,
     _phones: SmsInbox,
 }
 
-/// Creates the stranger's account, which shows as much as an account can, and is online.
+/// Creates the stranger's account, exposes as much as an account can, and brings it online.
 async fn add_stranger(cluster: &TestCluster, grpc: &Grpc) -> Result<XmppClient> {
     let stranger = cluster.add_device(STRANGER, "phone").await?;
     let profile = Profile {
@@ -118,7 +119,7 @@ impl Fixture {
         })
     }
 
-    /// Spends the budget and incurs an hour of debt, so that it does not refill during the test.
+    /// Exhausts the budget and incurs an hour of debt, so that it does not refill during the test.
     async fn exhaust_lookup_budget(&mut self) -> Result<()> {
         for numbers in [0..1_000, 1_000..2_000, 2_000..2_099] {
             let find = FindContactsRequest {
@@ -171,7 +172,7 @@ impl Fixture {
                     session.send(request);
                     session
                 };
-                // The observer compares what is pushed.
+                // Pushed frames are compared through the observer instead.
                 let is_pushed =
                     |it: &Out| matches!(it, Out::Entries(_) | Out::Receipts(_) | Out::Ephemeral(_));
                 let mut frames = session.finish().await?;
@@ -243,7 +244,7 @@ impl Fixture {
     }
 }
 
-/// Returns every known element as the content of an `<iq>` about the stranger, without its id.
+/// Returns an `<iq>` about the stranger for every known element, without the opening up to its id.
 fn queries() -> Result<Vec<String>> {
     let stranger = format!("{STRANGER}@localhost");
     let mut children = TOPICS.map(|it| format!("<items node='{it}'/>")).to_vec();
@@ -271,7 +272,7 @@ fn queries() -> Result<Vec<String>> {
     Ok(queries)
 }
 
-/// Runs an expression on both clusters, and records a difference under `$name`.
+/// Evaluates an expression on both clusters, and records any difference under `$name`.
 macro_rules! compare {
     ($differences:ident, $name:expr, $worlds:ident, |$world:ident| $request:expr) => {{
         let (with, without) = &mut $worlds;
@@ -341,7 +342,10 @@ async fn exhausted_lookup_budget_hides_whether_a_number_has_an_account() -> Resu
     let (with, without) = tokio::try_join!(worlds.0.collect_pushed(), worlds.1.collect_pushed())?;
     if with != without {
         let unmatched: Vec<_> = with.symmetric_difference(&without).collect();
-        differences.insert("pushed".to_owned(), format!("only one gets {unmatched:?}"));
+        differences.insert(
+            "pushed".to_owned(),
+            format!("pushed in only one cluster: {unmatched:?}"),
+        );
     }
     ensure!(differences.is_empty(), "{differences:#?}");
     Ok(())

@@ -1,4 +1,4 @@
-//! Nothing that one user sends keeps the messages of others from their recipient.
+//! Nothing that one user sends can block the delivery of other users' messages.
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::test_cluster::Setup;
@@ -9,7 +9,8 @@ use roost_proto::v1::Subscription;
 use super::wire::Grpc;
 use super::{Barrier, accounts, add_users, log_in_xmpp, query, send_texts, start};
 
-/// Reads up to the message with this text, and answers pings meanwhile. Returns all that was read.
+/// Reads up to the message with this text, responding to pings along the way. Returns everything
+/// received.
 async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
     let mut received = String::new();
     loop {
@@ -26,7 +27,7 @@ async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
     }
 }
 
-/// Method: the group's messages fill the client's window while they wait for it to enter the room.
+/// The group's messages fill the client's window while they are held until it joins the room.
 #[tokio::test]
 async fn busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()> {
     let (cluster, _phones) = start(Setup::nodes(1).shards(1)).await?;
@@ -48,7 +49,7 @@ async fn busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()
     cluster.tear_down().await
 }
 
-/// A request behind a large backlog would reach a slow client only after its time limit.
+/// An ack request behind a large backlog would time out before it reached a slow client.
 #[tokio::test]
 async fn slow_xmpp_client_acknowledges_a_backlog_incrementally() -> Result<()> {
     const MESSAGES: u64 = 12;
@@ -69,7 +70,10 @@ async fn slow_xmpp_client_acknowledges_a_backlog_incrementally() -> Result<()> {
         let element = client.read_element().await?;
         if element.starts_with("<message") {
             (received, since_request) = (received + 1, since_request + 1);
-            ensure!(since_request <= 3, "no request after {received} messages");
+            ensure!(
+                since_request <= 3,
+                "no ack request after {received} messages"
+            );
         } else if let Some(id) = attribute(&element, "id").filter(|_| element.contains("<ping ")) {
             tokio::time::sleep(std::time::Duration::from_millis(200)).await;
             client
@@ -81,7 +85,7 @@ async fn slow_xmpp_client_acknowledges_a_backlog_incrementally() -> Result<()> {
     cluster.tear_down().await
 }
 
-/// Method: the victim acknowledges nothing during the flood, like a client on a slow link.
+/// The victim acknowledges nothing during the flood, like a client on a slow link.
 #[tokio::test]
 async fn limits_ephemeral_events_queued_ahead_of_a_message() -> Result<()> {
     const AHEAD_BYTES_MAX: usize = 512 << 10;
@@ -127,7 +131,8 @@ async fn limits_ephemeral_events_queued_ahead_of_a_message() -> Result<()> {
     cluster.tear_down().await
 }
 
-/// A client whose parser fails never acknowledges the message, and gets it again after each login.
+/// A client whose parser fails never acknowledges the message, so it is redelivered after each
+/// login.
 #[tokio::test]
 async fn strips_xml_that_some_parsers_reject() -> Result<()> {
     let (cluster, _phones) = start(Setup::nodes(1)).await?;

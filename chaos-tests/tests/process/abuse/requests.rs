@@ -1,4 +1,4 @@
-//! Generates requests of every kind from the protocol descriptors and the node's sources.
+//! Generates requests of every kind from the protocol descriptors and the node's source code.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +20,7 @@ pub(super) static PROTOCOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(roost_proto::CLIENT_DESCRIPTORS).expect("valid descriptors")
 });
 
-/// A kind of request of the native protocol.
+/// A kind of request in the native protocol.
 #[derive(Clone, Debug)]
 pub(super) enum RequestKind {
     /// A method of the accounts service.
@@ -46,7 +46,7 @@ impl RequestKind {
         calls.chain(frame.fields().map(Self::Frame)).collect()
     }
 
-    /// Returns the number of fields of such a request.
+    /// Returns the number of fields in a request of this kind.
     pub(super) fn field_count(&self) -> usize {
         match self {
             Self::Call(method) => method.input().fields().len(),
@@ -67,12 +67,12 @@ pub(super) fn descriptor(name: &str) -> MessageDescriptor {
     found.expect("a message of the protocol")
 }
 
-/// Fills messages with values that are mostly valid, and aimed at some users and groups.
+/// Fills messages with mostly valid values that target the given users and groups.
 pub(super) struct Generator {
     rng: StdRng,
     users: Vec<String>,
     groups: Vec<String>,
-    /// The share of the messages that go to a group.
+    /// Fraction of messages that are addressed to a group.
     pub(super) group_ratio: f64,
     now_ms: u64,
 }
@@ -144,11 +144,11 @@ impl Generator {
                 Value::EnumNumber(self.choose(&values))
             }
             Kind::Message(descriptor) => Value::Message(self.message(descriptor)),
-            other => panic!("the generator does not know the type {other:?}"),
+            other => panic!("the generator does not support the type {other:?}"),
         }
     }
 
-    /// A text field gets a user unless it is known to mean something else.
+    /// Generates a string field. Fields get a user ID unless they are known to mean something else.
     fn text(&mut self, field: &FieldDescriptor) -> String {
         let unique = format!("x{}", self.rng.random::<u32>());
         match (field.parent_message().name(), field.name()) {
@@ -168,7 +168,7 @@ impl Generator {
     }
 }
 
-/// Clears the times and random values of a message, and of all messages in it.
+/// Recursively clears the timestamps and random values of a message.
 pub(super) fn normalize(message: &mut DynamicMessage) {
     let parent = message.descriptor();
     for field in parent.fields() {
@@ -191,7 +191,7 @@ pub(super) fn normalize(message: &mut DynamicMessage) {
     }
 }
 
-/// Returns the text of all source files in a directory of the node.
+/// Returns the concatenated source files in a directory of the node.
 fn read_sources(directory: &str) -> Result<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node");
     let texts = list_files(&root.join(directory))?.into_iter();
@@ -208,7 +208,7 @@ pub(super) fn routes() -> Result<BTreeSet<String>> {
     Ok(routes.collect())
 }
 
-/// Returns the namespaces and names of all XML elements that the node's sources mention.
+/// Returns the namespaces and names of all XML elements that the node's source code mentions.
 pub(super) fn elements() -> Result<BTreeSet<(String, String)>> {
     let sources = read_sources("xmpp/src")?;
     let quoted = |text: &str| Some(text.split_once('"')?.0.to_owned());

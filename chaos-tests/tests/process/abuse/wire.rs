@@ -1,4 +1,4 @@
-//! Clients without retries or manners, for each transport.
+//! Low-level clients for each transport that neither retry nor back off.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub(super) fn web_address(cluster: &TestCluster) -> Result<SocketAddr> {
     Ok(url.rsplit('/').next().unwrap_or_default().parse()?)
 }
 
-/// Returns the value of the header `authorization`.
+/// Returns the value of the `authorization` header.
 pub(super) fn authorization(device: &Credentials) -> String {
     let key = STANDARD.encode(&device.key);
     let pair = format!("{}/{}:{key}", device.user, device.device);
@@ -69,7 +69,7 @@ pub(super) fn framed(message: &[u8]) -> Bytes {
     [&[0][..], &length, message].concat().into()
 }
 
-/// Returns the error of a gRPC status, also if the status has no details.
+/// Converts a gRPC status to an error, even if the status has no details.
 fn status_to_error(status: &Status) -> v1::Error {
     roost_proto::status::decode_error(status).unwrap_or_else(|| v1::Error {
         message: format!("{:?}: {}", status.code(), status.message()),
@@ -91,7 +91,8 @@ impl Grpc {
         Self::from_stream(stream, 1 << 20).await
     }
 
-    /// `window` is the number of bytes that the node may send on a stream that is not read.
+    /// Starts HTTP/2 on `stream`. `window` is the number of bytes that the node may send on an
+    /// unread stream.
     pub(super) async fn from_stream(stream: Box<dyn Duplex>, window: u32) -> Result<Self> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(window);
@@ -105,7 +106,7 @@ impl Grpc {
         })
     }
 
-    /// Returns the same connection, as a proxy uses it for the client at `address`.
+    /// Returns a handle to the same connection that acts as a proxy for the client at `address`.
     pub(super) fn with_forwarded_for(&self, address: &str) -> Self {
         Self {
             requests: self.requests.clone(),
@@ -123,7 +124,7 @@ impl Grpc {
         self.request(device, request).await
     }
 
-    /// Sends a plain HTTP request. Returns when the head of its response has arrived.
+    /// Sends a plain HTTP request. Returns once the response headers have arrived.
     pub(super) async fn http(&self, method: &str, path: &str, body: Bytes) -> Result<HttpResponse> {
         let request = Request::builder().method(method);
         let request = request.uri(format!("http://localhost{path}"));
@@ -148,7 +149,7 @@ impl Grpc {
         Ok(requests.send_request(request.body(())?, false)?)
     }
 
-    /// Calls a method of the accounts service. The inner error is the node's.
+    /// Calls a method of the accounts service. The inner error comes from the node.
     pub(super) async fn call(
         &self,
         device: Option<&Credentials>,
@@ -161,10 +162,10 @@ impl Grpc {
         drop(body.send_data(framed(&request.encode_to_vec()), true));
         let mut response = Response::Pending(response);
         let message = with_timeout(STEP_TIMEOUT, method, response.next()).await??;
-        message.transpose().context("a response without a message")
+        message.transpose().context("the response has no message")
     }
 
-    /// As [`Grpc::call`], for a call that must succeed.
+    /// Like [`Grpc::call`], but fails if the node returns an error.
     pub(super) async fn call_ok(
         &self,
         device: &Credentials,
@@ -177,7 +178,7 @@ impl Grpc {
         }
     }
 
-    /// Starts a session with this first frame, and does not wait for the node.
+    /// Starts a session with this first frame, without waiting for the node.
     pub(super) async fn start_session(&self, first: &impl Message) -> Result<Session> {
         let (response, outgoing) = self.open(None, SESSION_PATH).await?;
         let mut session = Session {
@@ -211,7 +212,7 @@ enum Response {
 }
 
 impl Response {
-    /// Returns the next message, `None` at the end, or the error with which the call has ended.
+    /// Returns the next message, `None` at the end of the stream, or the error that ended the call.
     async fn next(&mut self) -> Result<Result<Option<Bytes>, v1::Error>> {
         loop {
             match self {
@@ -248,13 +249,13 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Queues a frame. If the node has ended the session, its last frame says why.
+    /// Enqueues a frame. If the node has closed the session, its last frame gives the reason.
     pub(super) fn send(&mut self, frame: &impl Message) {
         let frame = framed(&frame.encode_to_vec());
         drop(self.outgoing.send_data(frame, false));
     }
 
-    /// Returns the next frame, or `None` at the end.
+    /// Returns the next frame, or `None` at the end of the stream.
     pub(super) async fn next(&mut self) -> Result<Option<server_frame::Frame>> {
         match with_timeout(STEP_TIMEOUT, "a frame", self.response.next()).await?? {
             Ok(Some(bytes)) => Ok(ServerFrame::decode(bytes)?.frame),
@@ -264,10 +265,10 @@ impl Session {
     }
 
     pub(super) async fn expect_frame(&mut self) -> Result<server_frame::Frame> {
-        self.next().await?.context("the session has ended")
+        self.next().await?.context("the session is closed")
     }
 
-    /// Closes the sending side, and returns all frames up to the end.
+    /// Closes the sending side, and returns all remaining frames.
     pub(super) async fn finish(mut self) -> Result<Vec<server_frame::Frame>> {
         drop(self.outgoing.send_data(Bytes::new(), true));
         let mut frames = Vec::new();
@@ -278,12 +279,12 @@ impl Session {
     }
 }
 
-/// Opcodes of WebSocket frames (RFC 6455, section 5.2), with the bit for a final frame.
+/// WebSocket opcodes (RFC 6455, section 5.2), with the FIN bit set.
 pub(super) const TEXT: u8 = 0x81;
 pub(super) const BINARY: u8 = 0x82;
 pub(super) const PING: u8 = 0x89;
 
-/// Returns a WebSocket frame of less than 64 KiB. Its mask is zero.
+/// Encodes a WebSocket frame of less than 64 KiB, with a zero mask.
 pub(super) fn websocket_frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
     let length = match payload.len() {
         short @ ..126 => vec![0x80 | short as u8],
@@ -292,7 +293,7 @@ pub(super) fn websocket_frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
     [&[opcode][..], &length, &[0; 4], payload].concat()
 }
 
-/// Opens a WebSocket at this path of the port for browsers.
+/// Opens a WebSocket at this path on the web port.
 pub(super) async fn websocket(cluster: &TestCluster, path: &str) -> Result<Box<dyn Duplex>> {
     let mut stream = connect(cluster, web_address(cluster)?).await?;
     let request = format!(
@@ -321,7 +322,7 @@ pub(super) async fn exchange(
             with_timeout(STEP_TIMEOUT, "a response", stream.read_buf(&mut received)).await??;
         ensure!(
             count > 0,
-            "closed after {:?}",
+            "connection closed after {:?}",
             String::from_utf8_lossy(&received)
         );
     }

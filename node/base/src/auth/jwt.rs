@@ -1,8 +1,9 @@
-//! Checks JSON Web Tokens (RFC 7519) with the public keys of a JSON Web Key Set (RFC 7517).
-//! The algorithms are those of RFC 7518, section 3.1, with public keys, except ES512; and EdDSA.
+//! Validates JSON Web Tokens (RFC 7519) against the public keys in a JSON Web Key Set (RFC 7517).
+//! Supports EdDSA and the public-key algorithms of RFC 7518, section 3.1, except ES512.
 //!
-//! The kind of the key decides the algorithm, never the token alone, and keys that a token names or brings are not used (RFC 8725,
-//! sections 3.1 and 3.10). The caller checks the times. No error contains a part of the token.
+//! The key type determines the algorithm, never the token alone, and keys that a token references
+//! or embeds are ignored (RFC 8725, sections 3.1 and 3.10). The caller validates the timestamps.
+//! Errors never include any part of the token.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,50 +14,52 @@ use serde_json::Value;
 
 use super::Hash;
 
-/// Bytes of a token of the app. A longer one gets `UNAUTHENTICATED`.
+/// Maximum size of an app token in bytes. Longer tokens are rejected with `UNAUTHENTICATED`.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
-/// Keys of a set that are used. A token without a key id is checked with each of them.
+/// Maximum number of keys used from a key set. A token without a key id is checked against each of
+/// them.
 const KEYS_MAX: usize = 16;
 
-/// Why a token is rejected.
+/// Reason for rejecting a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// It has not the form of a token.
-    #[error("this is no JSON Web Token with the claims `sub` and `exp`")]
+    /// The token is malformed.
+    #[error("not a JSON Web Token with the claims `sub` and `exp`")]
     Malformed,
-    /// It is unsigned, or signed in another way.
+    /// The token is unsigned or uses an unsupported algorithm.
     #[error("the token must be signed with EdDSA, ES256, ES384, or RS or PS with 256, 384 or 512")]
     Algorithm,
-    /// The signature is wrong, or its key is unknown.
-    #[error("the token is not signed by a key of the app (app.jwks)")]
+    /// The signature is invalid, or its key is unknown.
+    #[error("the token is not signed by any of the app's keys (app.jwks)")]
     Signature,
-    /// It is for another service.
-    #[error("the token's claim `aud` does not name this server (app.audience)")]
+    /// The token is intended for a different audience.
+    #[error("the token's `aud` claim does not match this server (app.audience)")]
     Audience,
-    /// Another issuer has made it.
-    #[error("the token's claim `iss` is not that of the app (app.issuer)")]
+    /// The token is from a different issuer.
+    #[error("the token's `iss` claim does not match the app (app.issuer)")]
     Issuer,
 }
 
-/// The public keys of an app.
+/// An app's public keys.
 #[derive(Default)]
 pub struct PublicKeys(Vec<(Option<String>, Key)>);
 
-/// What a token with a right signature says. Times are milliseconds since the Unix epoch.
+/// Claims of a token with a valid signature. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Claims {
-    /// The app's id of the user.
+    /// The app's id for the user.
     pub subject: String,
-    /// The user's name for people; may be empty.
+    /// The user's display name; may be empty.
     pub name: String,
-    /// When the token was made, if it says so.
+    /// Issue time (`iat`), if present.
     pub issued_ms: Option<u64>,
-    /// When its life begins; 0 if it does not say so.
+    /// Start of the validity period (`nbf`); 0 if absent.
     pub not_before_ms: u64,
-    /// When its life ends.
+    /// Expiry time (`exp`).
     pub expires_ms: u64,
-    /// Stands for the token. It leaves out the signature, because each ES256 signature has a second valid form.
+    /// Identifies the token. Excludes the signature, because ES256 signatures are malleable: each
+    /// has a second valid form.
     pub hash: Hash,
 }
 
@@ -87,7 +90,8 @@ struct Payload {
 }
 
 impl PublicKeys {
-    /// Reads a key set. Keys of other kinds, or for encryption, are left out. `None` if this is no key set.
+    /// Parses a key set, skipping encryption keys and unsupported key types. Returns `None` if the
+    /// input is not a key set.
     #[must_use]
     pub fn parse(json: &[u8]) -> Option<Self> {
         let set: Value = serde_json::from_slice(json).ok()?;
@@ -98,10 +102,11 @@ impl PublicKeys {
         Some(Self(keys.take(KEYS_MAX).collect()))
     }
 
-    /// Checks a token's signature, audience and issuer. An empty `issuer` stands for any.
+    /// Validates a token's signature, audience and issuer. An empty `issuer` matches any issuer.
     ///
     /// # Errors
-    /// Why the token is rejected.
+    /// Fails if the token is malformed, or if its algorithm, signature, audience or issuer is not
+    /// accepted.
     pub fn validate(&self, token: &str, audience: &str, issuer: &str) -> Result<Claims, Error> {
         let parts = Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX);
         let parts = parts.and_then(|token| token.rsplit_once('.'));
@@ -138,9 +143,9 @@ impl PublicKeys {
         signature: &str,
     ) -> Result<(), Error> {
         let algorithm = match &header.alg[..] {
-            // No extension is understood here (RFC 7515, section 4.1.11).
+            // No critical extensions are supported (RFC 7515, section 4.1.11).
             _ if header.crit.is_some() => return Err(Error::Malformed),
-            // The name of RFC 9864 for the same.
+            // RFC 9864's name for the same algorithm.
             "Ed25519" => "EdDSA",
             supported @ ("EdDSA" | "ES256" | "ES384") => supported,
             supported if rsa_parameters(supported).is_some() => supported,
@@ -160,7 +165,7 @@ impl PublicKeys {
 impl Key {
     fn parse(key: &Value) -> Option<Self> {
         let part = |name: &str| URL_SAFE_NO_PAD.decode(key[name].as_str()?).ok();
-        // Some libraries write a zero before a number, which `ring` rejects.
+        // Some libraries emit a leading zero byte, which `ring` rejects.
         let number = |name| Some(part(name)?.into_iter().skip_while(|it| *it == 0).collect());
         Some(match (key["kty"].as_str()?, key["crv"].as_str()) {
             _ if key["use"] == "enc" => return None,
@@ -288,7 +293,7 @@ mod tests {
         }
     }
 
-    /// The keys and tokens are from the cryptography of Node.js.
+    /// The keys and tokens were generated with Node.js's crypto library.
     #[test]
     fn accepts_tokens_from_another_library() {
         let fixtures: Value = serde_json::from_str(include_str!("test_tokens.json")).unwrap();

@@ -1,9 +1,9 @@
-//! Authentication: device keys and the admin token. Pure, except for the token's file.
+//! Authentication with device keys and the admin token. Does no I/O except on the token file.
 //!
-//! Only SHA-256 hashes of secrets are stored or compared, in constant time. The exception is SCRAM's `ServerKey`, which proves the
-//! server to a client and does not suffice for a login. Both secrets are 32 random bytes drawn by a
-//! machine, so a plain hash is enough and no slow one is needed. A secret is never shown: its type has a redacted
-//! `Debug` and no `Display`.
+//! Only SHA-256 hashes of secrets are stored, and they are compared in constant time. The exception
+//! is SCRAM's `ServerKey`, which authenticates the server to a client and is not sufficient to log
+//! in. Both kinds of secret are 32 machine-generated random bytes, so a slow password hash is
+//! unnecessary. Secrets are never printed: their types have a redacted `Debug` and no `Display`.
 
 pub mod jwt;
 mod password;
@@ -24,54 +24,54 @@ use subtle::ConstantTimeEq as _;
 
 use crate::types::UserHash;
 
-/// Length of a secret, and of its hash.
+/// Length of a secret and of its hash.
 pub const SECRET_BYTES: usize = 32;
 
-/// Why a secret is invalid.
+/// Error from parsing, reading or writing a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The device key has another length.
-    #[error("a device key is {SECRET_BYTES} bytes")]
+    /// The device key has the wrong length.
+    #[error("a device key must be {SECRET_BYTES} bytes")]
     Key,
-    /// The text does not have the format of [`AdminToken::reveal`].
-    #[error("an admin token is 43 letters, digits, '-' and '_'")]
+    /// The string is not in the format produced by [`AdminToken::reveal`].
+    #[error("an admin token must be 43 characters: letters, digits, '-' and '_'")]
     Token,
-    /// The token's file cannot be read or written.
-    #[error("cannot {action} the admin token in {}: {source}", path.display())]
+    /// The token file cannot be read or written.
+    #[error("failed to {action} the admin token file {}: {source}", path.display())]
     File {
         /// The operation that failed.
         action: &'static str,
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The token's file holds no token.
-    #[error("{} holds no admin token; it is 43 letters, digits, '-' and '_' on one line", path.display())]
+    /// The token file does not contain a valid token.
+    #[error("{} does not contain an admin token; expected one line of 43 characters: letters, digits, '-' and '_'", path.display())]
     NotAToken {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
     },
 }
 
-/// SHA-256 of a secret, which is stored and compared.
+/// SHA-256 of a secret, stored and compared in place of the secret.
 #[derive(Clone, Copy)]
 pub struct Hash([u8; SECRET_BYTES]);
 
 impl Hash {
-    /// The hash of any secret bytes.
+    /// Hashes a secret.
     #[must_use]
     pub fn of(secret: &[u8]) -> Self {
         Self(Sha256::digest(secret).into())
     }
 
-    /// A stored hash; `None` if it has another length.
+    /// Wraps a stored hash. Returns `None` if it has the wrong length.
     #[must_use]
     pub fn from_stored(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
-    /// The bytes to store.
+    /// Returns the bytes to store.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; SECRET_BYTES] {
         &self.0
@@ -93,20 +93,20 @@ impl fmt::Debug for Hash {
     }
 }
 
-/// The secret that authenticates a device. The client draws it.
+/// Client-generated secret that authenticates a device.
 #[derive(Clone)]
 pub struct DeviceKey([u8; SECRET_BYTES]);
 
 impl DeviceKey {
-    /// Checks bytes from outside.
+    /// Parses a key from untrusted bytes.
     ///
     /// # Errors
-    /// [`Error::Key`] if it has another length.
+    /// [`Error::Key`] if the length is wrong.
     pub fn parse(bytes: &[u8]) -> Result<Self, Error> {
         bytes.try_into().map(Self).map_err(|_| Error::Key)
     }
 
-    /// The hash that the cluster stores.
+    /// Returns the hash that the cluster stores.
     #[must_use]
     pub fn hash(&self) -> Hash {
         Hash::of(&self.0)
@@ -119,7 +119,8 @@ impl fmt::Debug for DeviceKey {
     }
 }
 
-/// Whether a device's key matches the stored hash. For an unknown device pass `None`: the check takes as long.
+/// Whether a device key matches the stored hash. Pass `None` for an unknown device; the check takes
+/// the same time.
 #[must_use]
 pub fn is_valid_device_key(key: &[u8], stored_hash: Option<&[u8]>) -> bool {
     let stored = stored_hash.and_then(Hash::from_stored);
@@ -127,42 +128,42 @@ pub fn is_valid_device_key(key: &[u8], stored_hash: Option<&[u8]>) -> bool {
     is_match && stored.is_some() && key.len() == SECRET_BYTES
 }
 
-/// The secret that authenticates an administrator. It is drawn when the cluster is created, and when it is changed.
+/// Secret that authenticates an administrator. Generated at bootstrap and on each rotation.
 #[derive(Clone)]
 pub struct AdminToken([u8; SECRET_BYTES]);
 
 impl AdminToken {
-    /// Makes a token from random bytes.
+    /// Creates a token from random bytes.
     #[must_use]
     pub fn from_random(bytes: [u8; SECRET_BYTES]) -> Self {
         Self(bytes)
     }
 
-    /// Checks text from outside, in the format of [`AdminToken::reveal`].
+    /// Parses an untrusted string in the format produced by [`AdminToken::reveal`].
     ///
     /// # Errors
-    /// [`Error::Token`].
+    /// [`Error::Token`] if the string is malformed.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| Error::Token)?;
         bytes.try_into().map(Self).map_err(|_| Error::Token)
     }
 
-    /// The secret itself, as text for its file and for `authorization`.
+    /// Returns the secret as a string, for the token file and the `authorization` header.
     #[must_use]
     pub fn reveal(&self) -> String {
         URL_SAFE_NO_PAD.encode(self.0)
     }
 
-    /// The hash that the cluster stores.
+    /// Returns the hash that the cluster stores.
     #[must_use]
     pub fn hash(&self) -> Hash {
         Hash::of(&self.0)
     }
 
-    /// Writes the token to a new file that only its owner may read, and makes the file durable.
+    /// Writes the token to a new file that only its owner can read, and syncs the file.
     ///
     /// # Errors
-    /// [`Error::File`], also when the file exists.
+    /// [`Error::File`] if the file already exists or cannot be written.
     pub fn write_new(&self, path: &Path) -> Result<(), Error> {
         let to_error = file_error("write", path);
         let mut file = OpenOptions::new()
@@ -175,27 +176,28 @@ impl AdminToken {
         file.sync_all().map_err(&to_error)
     }
 
-    /// Replaces the token in a file, completely or not at all.
+    /// Atomically replaces the token file.
     ///
     /// # Errors
-    /// [`Error::File`].
+    /// [`Error::File`] if the new file cannot be written or renamed.
     pub fn replace(&self, path: &Path) -> Result<(), Error> {
         let temp_path = path.with_extension("draft");
-        // A crash may have left one. If it stays, writing fails.
+        // A crash may have left this file behind. If removing it fails, so does the write below.
         let _ = fs::remove_file(&temp_path);
         self.write_new(&temp_path)?;
         fs::rename(&temp_path, path).map_err(file_error("replace", path))
     }
 
-    /// Reads the token from its file.
+    /// Reads the token from a file.
     ///
     /// # Errors
-    /// [`Error::File`] when the file cannot be read or other users may read it, [`Error::NotAToken`].
+    /// [`Error::File`] if the file cannot be read or is accessible by other users;
+    /// [`Error::NotAToken`] if its content is malformed.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let to_error = file_error("read", path);
         let mode = fs::metadata(path).map_err(&to_error)?.permissions();
         if is_accessible_by_others(&mode) {
-            let reason = "other users may read the file; set its mode to 0600";
+            let reason = "the file is accessible by other users; set its mode to 0600";
             return Err(to_error(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 reason,
@@ -214,17 +216,17 @@ impl fmt::Debug for AdminToken {
     }
 }
 
-/// The key with which all nodes of a cluster compute the same PINs and hashes. Rows hold these hashes instead of values
-/// that are easily guessed, such as phone numbers and short codes.
+/// Key from which all nodes of a cluster derive the same PINs and hashes. Rows store these hashes
+/// instead of guessable values such as phone numbers and short codes.
 #[derive(Clone)]
 pub struct ClusterSecret {
     secret: Vec<u8>,
-    /// A key of 128 bits for each half of a [`UserHash`].
+    /// One 128-bit key for each half of a [`UserHash`].
     user_keys: [[u64; 2]; 2],
 }
 
 impl ClusterSecret {
-    /// The secret of a cluster's plan.
+    /// Wraps the secret from a cluster's plan.
     #[must_use]
     pub fn new(secret: &[u8]) -> Self {
         let keys = hash(secret, "user", &[]);
@@ -238,33 +240,34 @@ impl ClusterSecret {
         }
     }
 
-    /// The secret itself, for its file.
+    /// Returns the raw secret, for writing it to its file.
     #[must_use]
     pub fn reveal(&self) -> &[u8] {
         &self.secret
     }
 
-    /// Tells clusters apart, and nothing about their secrets.
+    /// Returns a value that distinguishes clusters without revealing their secrets.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         self.hash_u64("fingerprint", &[])
     }
 
-    /// The PIN of a request for one: 5 digits. It depends on the number and the time, so that the secret of a request gives
-    /// another PIN for another number, and for a later request.
+    /// Derives the 5-digit PIN for a request. It depends on the phone number and the time, so
+    /// reusing a request secret for another number or a later request yields a different PIN.
     #[must_use]
     pub fn pin(&self, user: &str, request: &[u8], requested_ms: u64) -> String {
         let parts = [user.as_bytes(), request, &requested_ms.to_be_bytes()];
         format!("{:05}", self.hash_u64("pin", &parts) % 100_000)
     }
 
-    /// Stands for a user id in rows that must not show it. Frozen, because rows are found by it.
+    /// Returns the hash that replaces a user id in rows that must not reveal it. The algorithm must
+    /// never change, because rows are keyed by this hash.
     ///
-    /// This is SipHash-2-4, a keyed function for short texts, once for each half. Apply needs several of these hashes for
-    /// each message, and HMAC-SHA-256 costs several times as much.
+    /// Each half is computed with SipHash-2-4, a keyed hash for short inputs. Apply needs several
+    /// of these hashes per message, and HMAC-SHA-256 is several times as expensive.
     #[must_use]
     pub fn user_hash(&self, user: &str) -> UserHash {
-        // The standard library deprecates it only as the hasher of its own tables.
+        // Deprecated only as the hasher for the standard library's own hash tables.
         #[expect(deprecated)]
         let half = |[first, second]: [u64; 2]| {
             let mut hasher = std::hash::SipHasher::new_with_keys(first, second);
@@ -275,32 +278,33 @@ impl ClusterSecret {
         UserHash((high << 64 | low).to_be_bytes())
     }
 
-    /// The hash of a code that a user has chosen, or that the server has drawn for a user.
+    /// Hashes a code that a user has chosen or that the server has generated for them.
     #[must_use]
     pub fn code_hash(&self, user: &str, code: &str) -> [u8; 32] {
         hash(&self.secret, "code", &[user.as_bytes(), code.as_bytes()])
     }
 
-    /// Proves that the cluster itself has made a link with these parts.
+    /// Returns a MAC that proves that this cluster created a link with these parts.
     #[must_use]
     pub fn link_hash(&self, parts: &[&[u8]]) -> [u8; 32] {
         hash(&self.secret, "link", parts)
     }
 
-    /// The key of the device as which nodes act for a service.
+    /// Derives the key of the device that nodes use to act on behalf of a service account.
     #[must_use]
     pub fn service_key(&self, service: &str) -> [u8; 32] {
         hash(&self.secret, "service", &[service.as_bytes()])
     }
 
-    /// The secret with which calls of a service's webhook are signed.
+    /// Derives the secret that signs a service account's webhook requests.
     #[must_use]
     pub fn webhook_secret(&self, service: &str, salt: u64) -> String {
         let parts = [service.as_bytes(), &salt.to_be_bytes()];
         URL_SAFE_NO_PAD.encode(hash(&self.secret, "webhook", &parts))
     }
 
-    /// Stands for these parts in memory and in rows where a number is enough.
+    /// Returns a 64-bit keyed hash of the parts, for uses in memory and in rows where 64 bits are
+    /// enough.
     #[must_use]
     pub fn hash_u64(&self, purpose: &str, parts: &[&[u8]]) -> u64 {
         let hash = hash(&self.secret, purpose, parts);
@@ -308,7 +312,8 @@ impl ClusterSecret {
     }
 }
 
-/// HMAC-SHA-256. Each purpose and each part is followed by its length, so that two lists never give the same text.
+/// Computes an HMAC-SHA-256. The purpose and each part are followed by their length, so that
+/// different lists never produce the same input.
 fn hash(secret: &[u8], purpose: &str, parts: &[&[u8]]) -> [u8; 32] {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
     let mut context = hmac::Context::with_key(&key);
@@ -321,7 +326,7 @@ fn hash(secret: &[u8], purpose: &str, parts: &[&[u8]]) -> [u8; 32] {
 }
 
 impl Default for ClusterSecret {
-    /// The secret of a plan without one.
+    /// Returns the empty secret, for a plan that has none.
     fn default() -> Self {
         Self::new(&[])
     }
@@ -333,7 +338,8 @@ impl fmt::Debug for ClusterSecret {
     }
 }
 
-/// Whether a call's `authorization` header holds the cluster's admin token. Without the header the answer is no.
+/// Whether an `authorization` header contains the cluster's admin token. Returns `false` if the
+/// header is missing.
 #[must_use]
 pub fn is_valid_admin_token(authorization: Option<&str>, stored_hash: &[u8]) -> bool {
     let token = authorization
@@ -363,7 +369,8 @@ fn file_error(action: &'static str, path: &Path) -> impl Fn(io::Error) -> Error 
 mod tests {
     use super::*;
 
-    /// Rows are found by this hash, so it must not change. Another implementation of HMAC and SipHash gave the value.
+    /// Rows are keyed by this hash, so it must not change. The expected value comes from an
+    /// independent implementation of HMAC and SipHash.
     #[test]
     fn user_hash_is_stable() {
         let hash = |secret: &[u8]| ClusterSecret::new(secret).user_hash("+4915100000001");
@@ -372,7 +379,7 @@ mod tests {
         assert_ne!(hash(b"secret"), hash(b"other"));
     }
 
-    /// The hash is stored for ever, so it must stay SHA-256, here of 32 zero bytes.
+    /// Hashes are stored permanently, so the algorithm must remain SHA-256.
     #[test]
     fn secret_hash_is_sha_256() {
         let hash = DeviceKey::parse(&[0; 32]).expect("32 bytes").hash();
@@ -420,16 +427,20 @@ mod tests {
         let mode = fs::metadata(&path).expect("there").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(AdminToken::read(&path).expect("read").hash(), token.hash());
-        assert!(token.write_new(&path).is_err(), "never overwritten");
+        assert!(
+            token.write_new(&path).is_err(),
+            "an existing file must not be overwritten"
+        );
 
         fs::set_permissions(&path, Permissions::from_mode(0o640)).expect("changed");
         let error = AdminToken::read(&path)
-            .expect_err("open to others")
+            .expect_err("the file is accessible by other users")
             .to_string();
         assert!(error.contains("0600"), "{error}");
     }
 
-    /// Regression: the PIN of one request was valid for another phone number, or later.
+    /// Regression: the PIN for one request was also valid for another phone number or a later
+    /// request.
     #[test]
     fn pin_depends_on_number_and_time() {
         let secret = ClusterSecret::new(&[1; 32]);

@@ -1,4 +1,4 @@
-//! Passwords of devices, as SCRAM-SHA-256 uses them (RFC 5802 and 7677).
+//! SCRAM-SHA-256 key derivation for device passwords (RFC 5802 and 7677).
 
 use std::num::NonZeroU32;
 
@@ -6,21 +6,21 @@ use ring::{hmac, pbkdf2};
 
 use super::SECRET_BYTES;
 
-/// How often a password is hashed. RFC 7677, section 4 asks for at least as many. More would protect only passwords that people
-/// choose.
+/// PBKDF2 iteration count: the minimum recommended by RFC 7677, section 4. A higher count would
+/// only protect human-chosen passwords.
 pub const PASSWORD_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).expect("not 0");
 
-/// What a password becomes. It has no `Debug`, which would show the keys.
+/// Keys derived from a password. Does not implement `Debug`, which would leak them.
 pub struct PasswordKeys {
-    /// SCRAM's `ClientKey`, which is the device's key. The cluster stores its hash, the `StoredKey`.
+    /// SCRAM's `ClientKey`, used as the device key. The cluster stores its hash, the `StoredKey`.
     pub client: [u8; SECRET_BYTES],
-    /// SCRAM's `ServerKey`, with which the server proves that it knows the password, too.
+    /// SCRAM's `ServerKey`, which the server uses to authenticate itself to the client.
     pub server: [u8; SECRET_BYTES],
 }
 
 impl PasswordKeys {
-    /// The keys of a user's password. The salt is the user id, so every client can compute them. This is safe because passwords have
-    /// 130 random bits.
+    /// Derives the keys from a user's password. The salt is the user id, so any client can compute
+    /// them. This is safe because passwords have 130 bits of entropy.
     #[must_use]
     pub fn derive(user: &str, password: &str) -> Self {
         Self::derive_with_salt(user.as_bytes(), password.as_bytes())
@@ -37,7 +37,7 @@ impl PasswordKeys {
     }
 }
 
-/// HMAC-SHA-256 (RFC 2104).
+/// Computes an HMAC-SHA-256 (RFC 2104).
 #[must_use]
 pub fn hmac_sha256(key: &[u8], message: &[u8]) -> [u8; SECRET_BYTES] {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key);
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
     use crate::auth::Hash;
 
-    /// The exchange of RFC 7677, section 3: the stored key confirms the client's proof.
+    /// The derived keys reproduce the example exchange in RFC 7677, section 3.
     #[test]
     fn keys_match_rfc_test_vector() {
         let decode = |text| STANDARD.decode(text).expect("base64");

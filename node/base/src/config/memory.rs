@@ -1,19 +1,21 @@
-//! How many sessions fit into the memory that this process may use: the machine's, or less if its control group has a limit, as in
-//! a container.
+//! Derives the session capacity from the memory available to this process: the machine's memory, or
+//! the cgroup limit if that is lower, as in a container.
 
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// Where control groups are mounted.
+/// Mount point of the cgroup file system.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
-/// Memory of an idle session with TLS on the most expensive transport, XMPP, which takes 52 KiB.
-/// `chaos-tests/tests/process/abuse/memory.rs` measures all transports against this value.
+/// Memory budget per idle session. The most expensive transport, XMPP with TLS, uses 52 KiB.
+/// `chaos-tests/tests/process/abuse/memory.rs` checks all transports against this value.
 const SESSION_BYTES: u64 = 56 << 10;
-/// The most sessions that follow from the memory. More need a setting, and more open files.
+/// Maximum session limit derived from memory. A higher limit must be set explicitly and requires
+/// more open files.
 const SESSIONS_MAX: u64 = 100_000;
 
-/// As many as take three quarters of the memory. The rest is for caches, and for messages on their way.
+/// Returns the number of sessions that fit in three quarters of the memory. The rest is reserved
+/// for caches and in-flight messages.
 pub(super) fn session_capacity() -> usize {
     static SESSIONS: LazyLock<usize> = LazyLock::new(|| {
         let machine = rustix::system::sysinfo();
@@ -30,8 +32,9 @@ fn sessions_for_memory(memory: u64) -> usize {
     capacity.clamp(1, SESSIONS_MAX) as usize
 }
 
-/// The lowest limit of a process's control groups, which are listed as in `/proc/self/cgroup`. Within a container the paths may be
-/// the host's. Only the topmost directory then exists, and it is the container's own.
+/// Returns the lowest memory limit among a process's cgroups, given in the format of
+/// `/proc/self/cgroup`. Inside a container, the paths may be the host's. In that case only the root
+/// directory exists, and it is the container's own cgroup.
 fn cgroup_memory_limit(root: &Path, cgroups: &str) -> Option<u64> {
     let limits = cgroups.lines().flat_map(|group| {
         let mut parts = group.splitn(3, ':').skip(1);
@@ -57,7 +60,7 @@ fn cgroup_memory_limit(root: &Path, cgroups: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// Regression: a pod with 2 GiB accepted 100,000 sessions, and was killed at 59,000.
+    /// Regression: a pod with 2 GiB allowed 100,000 sessions and was killed at 59,000.
     #[test]
     fn session_capacity_scales_with_memory() {
         for (memory, sessions) in [

@@ -1,9 +1,12 @@
-//! A node's settings. Flags override environment variables, which override the TOML file, which overrides the defaults.
+//! Node configuration. In order of precedence: flags, environment variables, the TOML file,
+//! defaults.
 //!
-//! An unknown key, a value of the wrong type or a value outside its range is an error that names the key. So a node that starts
-//! runs with the settings as written. In the environment, `ROOST_RAFT__ELECTION_TIMEOUT_MS=500` sets `raft.election_timeout_ms`, and
-//! `ROOST__NAME=a` the top-level `name`. A variable whose name differs from these only in its underscores is an error. Other
-//! variables without a double underscore (`ROOST_SERVER`, and those that Kubernetes sets for a Service named roost) are ignored.
+//! An unknown key, a value of the wrong type, or an out-of-range value is an error that names the
+//! key, so a node that starts is running with exactly the settings as written. In the environment,
+//! `ROOST_RAFT__ELECTION_TIMEOUT_MS=500` sets `raft.election_timeout_ms`, and `ROOST__NAME=a` sets
+//! the top-level `name`. A variable whose name differs from a valid one only in its underscores is
+//! an error. Other variables without a double underscore (`ROOST_SERVER`, and those that Kubernetes
+//! sets for a Service named roost) are ignored.
 
 mod derived;
 mod memory;
@@ -25,109 +28,109 @@ pub use settings::{
 use toml::{Table, Value};
 pub use validate::is_loopback;
 
-/// An error in a config.
+/// A configuration error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file cannot be read.
-    #[error("cannot read the config file {}: {source}", path.display())]
+    #[error("failed to read the config file {}: {source}", path.display())]
     Unreadable {
-        /// The path of the file.
+        /// Path of the file.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The file is not valid TOML, or has an unknown key or a value of the wrong type.
     #[error("config file {}: {}", path.display(), one_line(source))]
     File {
-        /// The path of the file.
+        /// Path of the file.
         path: PathBuf,
-        /// Names the key and its line.
+        /// The parse error, which includes the key and line.
         source: Box<toml::de::Error>,
     },
-    /// A variable or flag names a setting that does not exist.
-    #[error("{origin}: there is no setting {key}; `roost node --dump-config` lists them all")]
+    /// A variable or flag refers to an unknown setting.
+    #[error("{origin}: unknown setting {key}; run `roost node --dump-config` to list all settings")]
     UnknownKey {
         /// The variable or flag.
         origin: String,
-        /// The key that does not exist.
+        /// The unknown key.
         key: String,
     },
-    /// The name of a variable differs from a setting's variable only in its underscores.
-    #[error("{variable} sets nothing: the variable for this setting is {right}")]
+    /// A variable name differs from a valid one only in its underscores.
+    #[error("unknown variable {variable}: the correct name is {right}")]
     MisspelledVariable {
-        /// The variable's name as written.
+        /// The variable name as given.
         variable: String,
         /// The correct name.
         right: String,
     },
-    /// A variable or flag holds a value of the wrong type.
+    /// A variable or flag has a value of the wrong type.
     #[error("{origin}: wrong type: {key} is {expected}")]
     WrongType {
         /// The variable or flag.
         origin: String,
         /// The setting.
         key: String,
-        /// The type that the setting takes.
+        /// Description of the expected type.
         expected: &'static str,
     },
-    /// A flag is not `key=value`.
-    #[error("--set takes key=value, for example --set raft.election_timeout_ms=500")]
+    /// A flag is not of the form `key=value`.
+    #[error("--set expects key=value, for example --set raft.election_timeout_ms=500")]
     MalformedFlag,
     /// All sources were read, but the merged values are not a valid config.
     #[error("config: {}", one_line(.0))]
     Invalid(#[source] Box<toml::de::Error>),
-    /// A number is outside its range.
-    #[error("config: {key} = {value} is out of range, which is {min} to {max}")]
+    /// A number is out of range.
+    #[error("config: {key} = {value} is out of range; expected {min} to {max}")]
     OutOfRange {
         /// The setting.
         key: String,
-        /// The value that was given.
+        /// The given value.
         value: String,
-        /// The smallest allowed value.
+        /// The minimum allowed value.
         min: String,
-        /// The largest allowed value.
+        /// The maximum allowed value.
         max: String,
     },
-    /// The settings that a running node has read again name another data directory.
+    /// On reload, the new settings specify a different data directory.
     #[error("config: data_dir differs from that of the running node; is the file complete?")]
     DataDirChanged,
-    /// On a reload, the file ends in the middle of a line.
+    /// On reload, the file ends in the middle of a line.
     #[error("config: the file does not end with a newline; is it complete?")]
     Unterminated,
-    /// On a reload, limits that the node was given are no longer set.
+    /// On reload, limits that were previously set are missing.
     #[error(
         "config: the file no longer sets {}; is it complete? To return to a default, set it explicitly",
         .0.join(", ")
     )]
     Omitted(Vec<&'static str>),
-    /// A setting differs from what was fixed when the cluster was created.
+    /// A setting differs from the value fixed at bootstrap.
     #[error(
         "config: {key} is {value}, but the cluster was created with {fixed}, and that cannot be changed"
     )]
     Immutable {
         /// The setting.
         key: &'static str,
-        /// The value that was given.
+        /// The given value.
         value: u32,
         /// The cluster's value.
         fixed: u32,
     },
-    /// A setting does not fit the others.
+    /// A setting is invalid or conflicts with another.
     #[error("config: {key} {problem}")]
     Rejected {
         /// The setting.
         key: &'static str,
-        /// The reason, and how to correct it.
+        /// The problem and how to fix it.
         problem: &'static str,
     },
 }
 
 impl Config {
-    /// Loads a config. `flags` (`key=value`) override `environment` (all variables of the process), which overrides
-    /// `file`, which overrides the defaults.
+    /// Loads the config. `flags` (`key=value`) override `environment` (all variables of the
+    /// process), which overrides `file`, which overrides the defaults.
     ///
     /// # Errors
-    /// The first error, with its place. All of them are usage errors: exit code 64.
+    /// Returns the first error and its origin. All are usage errors (exit code 64).
     pub fn load(
         file: Option<&Path>,
         environment: impl IntoIterator<Item = (String, String)>,
@@ -138,7 +141,7 @@ impl Config {
         Self::with_defaults(explicit)
     }
 
-    /// Completes the given settings with the defaults, and validates the result.
+    /// Fills in defaults for the settings that are not in `explicit`, and validates the result.
     fn with_defaults(explicit: Table) -> Result<Self, Error> {
         let mut table = defaults();
         merge(&mut table, explicit);
@@ -149,23 +152,23 @@ impl Config {
         Ok(config)
     }
 
-    /// The whole config as a TOML file, including the cluster's tokens.
+    /// Serializes the entire config as TOML, including the cluster's tokens.
     #[must_use]
     pub fn dump(&self) -> String {
         toml::to_string_pretty(self)
-            .expect("every setting is text, a number in range, or a list of text")
+            .expect("every setting is a string, a number in range, or a list of strings")
     }
 
-    /// The address that other nodes use for this node.
+    /// Returns the address that peers use to reach this node.
     #[must_use]
     pub fn advertised_peer(&self) -> String {
         advertised_address(&self.advertise.peer, self.listen.peer)
     }
 
-    /// The address that clients are given for this node; empty if there is none.
+    /// Returns the address advertised to clients; empty if there is none.
     #[must_use]
     pub fn advertised_client(&self) -> String {
-        // Clients of a proxy cannot reach the listen address, and must not bypass the proxy.
+        // Clients behind a proxy cannot reach the listen address, and must not bypass the proxy.
         let is_hidden =
             self.listen.client.ip().is_unspecified() || self.proxy.client != Forwarding::Off;
         if self.advertise.client.is_empty() && is_hidden {
@@ -174,7 +177,7 @@ impl Config {
         advertised_address(&self.advertise.client, self.listen.client)
     }
 
-    /// Where people reach the port for browsers, without a slash at the end.
+    /// Returns the public URL of the web port, without a trailing slash.
     #[must_use]
     pub fn web_url(&self) -> String {
         if let Ok(url) = Url::parse(&self.web.url) {
@@ -193,7 +196,7 @@ impl Config {
         }
     }
 
-    /// The address that browsers are given for this node; empty if there is none.
+    /// Returns the URL advertised to browsers; empty if there is none.
     #[must_use]
     pub fn advertised_web(&self) -> String {
         if self.web.url.is_empty() && self.listen.web.ip().is_unspecified() {
@@ -203,7 +206,7 @@ impl Config {
         }
     }
 
-    /// Peer addresses of all founding nodes, always including this one.
+    /// Returns the peer addresses of all bootstrap nodes, always including this one.
     #[must_use]
     pub fn bootstrap_nodes(&self) -> Vec<String> {
         match self.cluster.initial_nodes.as_slice() {
@@ -212,7 +215,8 @@ impl Config {
         }
     }
 
-    /// The address at which clients beyond loopback are served without encryption. Status and log warn about it.
+    /// Returns a non-loopback address that serves clients without TLS, if any. The status output
+    /// and the log warn about it.
     #[must_use]
     pub fn plaintext_listener(&self) -> Option<SocketAddr> {
         let Listen {
@@ -226,7 +230,8 @@ impl Config {
         exposed.filter(|_| self.tls.certificate.as_os_str().is_empty())
     }
 
-    /// Returns `listen.xmpps` if that port is open: the node or a proxy terminates its TLS.
+    /// Returns `listen.xmpps` if that port is enabled, which requires the node or a proxy to
+    /// terminate TLS.
     #[must_use]
     pub fn xmpps(&self) -> Option<SocketAddr> {
         let has_certificate = !self.tls.certificate.as_os_str().is_empty();
@@ -247,7 +252,7 @@ impl Proxy {
     /// Parses `trusted`.
     ///
     /// # Errors
-    /// When an entry is neither an IP address nor a CIDR range.
+    /// Fails if an entry is neither an IP address nor a CIDR range.
     pub fn trusted_networks(&self) -> Result<Vec<IpNet>, Error> {
         let parse = |text: &String| {
             let network = text
@@ -271,10 +276,11 @@ fn advertised_address(text: &str, listen: SocketAddr) -> String {
 }
 
 fn defaults() -> Table {
-    Table::try_from(Config::default()).expect("every default is text, a number in range, or a list")
+    Table::try_from(Config::default())
+        .expect("every default is a string, a number in range, or a list")
 }
 
-/// Returns the settings that are set explicitly. `file` is the config file's path and text.
+/// Returns the explicitly set settings. `file` is the config file's path and content.
 fn explicit_settings(
     file: Option<(&Path, &str)>,
     environment: impl IntoIterator<Item = (String, String)>,
@@ -305,7 +311,8 @@ fn read_file(path: &Path) -> Result<String, Error> {
     })
 }
 
-/// Parses the config file. It is first checked on its own, so that an error names the line.
+/// Parses the config file. It is first validated on its own, so that errors include the line
+/// number.
 fn parse_file(path: &Path, text: &str) -> Result<Table, Error> {
     let to_error = |source| Error::File {
         path: path.to_owned(),
@@ -315,7 +322,7 @@ fn parse_file(path: &Path, text: &str) -> Result<Table, Error> {
     toml::from_str(text).map_err(to_error)
 }
 
-/// The names of all settings' environment variables.
+/// Returns the environment variable names of all settings.
 fn variable_names(defaults: &Table) -> Vec<String> {
     let mut names = Vec::new();
     for (key, value) in defaults {
@@ -351,7 +358,7 @@ fn check_underscores(name: &str, variables: &[String]) -> Result<(), Error> {
     }
 }
 
-/// The setting that a variable names, if it names one.
+/// Returns the path of the setting that a variable refers to, if any.
 fn variable_path(name: &str) -> Option<Vec<String>> {
     let rest = name.strip_prefix("ROOST_")?;
     // `ROOST__NAME`: the empty section is the top level.
@@ -363,7 +370,8 @@ fn variable_path(name: &str) -> Option<Vec<String>> {
     Some(rest.split("__").map(str::to_ascii_lowercase).collect())
 }
 
-/// Sets one value in the table. The type comes from the default, so that a token of digits stays text.
+/// Sets one value in the table. The type is taken from the default, so that an all-digit token
+/// remains a string.
 fn set_value(
     table: &mut Table,
     defaults: &Table,
@@ -402,21 +410,18 @@ fn set_value(
 fn parse_value(text: &str, default: &Value) -> Result<Value, &'static str> {
     match default {
         Value::String(_) => Ok(Value::String(text.to_owned())),
-        Value::Integer(_) => text
-            .parse()
-            .map(Value::Integer)
-            .map_err(|_| "a whole number"),
+        Value::Integer(_) => text.parse().map(Value::Integer).map_err(|_| "an integer"),
         Value::Boolean(_) => text
             .parse()
             .map(Value::Boolean)
             .map_err(|_| "true or false"),
-        Value::Array(_) => parse_list(text).ok_or("a list like a,b or [\"a\", \"b\"]"),
-        Value::Table(_) => Err("a section: set one of its keys"),
-        Value::Float(_) | Value::Datetime(_) => Err("of a type that settings do not use"),
+        Value::Array(_) => parse_list(text).ok_or("a list such as a,b or [\"a\", \"b\"]"),
+        Value::Table(_) => Err("a section; set one of its keys instead"),
+        Value::Float(_) | Value::Datetime(_) => Err("of an unsupported type"),
     }
 }
 
-/// A list, either separated by commas or in TOML syntax.
+/// Parses a list that is either comma-separated or in TOML syntax.
 fn parse_list(text: &str) -> Option<Value> {
     let text = text.trim();
     // Both brackets are checked, because `[::1]:7500` is an address.
@@ -432,7 +437,7 @@ fn parse_list(text: &str) -> Option<Value> {
     Some(Value::Array(items.collect()))
 }
 
-/// Merges `extra` into `table`: tables are merged, all other values are replaced.
+/// Merges `overrides` into `table`. Tables are merged recursively; all other values are replaced.
 fn merge(table: &mut Table, overrides: Table) {
     for (key, value) in overrides {
         match (table.get_mut(&key), value) {
@@ -444,7 +449,7 @@ fn merge(table: &mut Table, overrides: Table) {
     }
 }
 
-/// Joins a TOML error into one line, without the drawing of the source line.
+/// Formats a TOML error on one line, without the source snippet.
 fn one_line(error: &toml::de::Error) -> String {
     let text = error.to_string();
     let lines = text

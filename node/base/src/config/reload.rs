@@ -1,4 +1,4 @@
-//! Which settings change while a node runs.
+//! Reloading of settings at runtime.
 
 use std::path::Path;
 
@@ -6,7 +6,8 @@ use toml::{Table, Value};
 
 use super::{Config, Error, defaults, explicit_settings, read_file};
 
-/// The settings that a running node takes over. Code reads them from `NodeContext::settings`, never from `NodeContext::config`.
+/// Settings that a running node can reload. Read them from `NodeContext::settings`, never from
+/// `NodeContext::config`.
 pub const RELOADABLE_SETTINGS: [&str; 15] = [
     "log.filter",
     "media.file_bytes_max",
@@ -25,26 +26,27 @@ pub const RELOADABLE_SETTINGS: [&str; 15] = [
     "storage.disk_reserve_percent",
 ];
 
-/// What a running node makes of new settings.
+/// Result of applying new settings to a running node.
 #[derive(Debug)]
 pub struct ReloadOutcome {
-    /// The settings from now on.
+    /// The effective config after the reload.
     pub config: Config,
-    /// The settings that have changed in them.
+    /// Keys whose new values were applied.
     pub changed: Vec<String>,
-    /// The settings that change only with a restart.
+    /// Keys whose new values take effect only after a restart.
     pub pending_restart: Vec<String>,
 }
 
 impl Config {
-    /// Loads the config like [`Config::load`], for a node that runs with `self`.
+    /// Loads the config like [`Config::load`], for a node that is currently running with `self`.
     ///
-    /// A truncated file is often valid TOML, and lower limits delete messages and devices. Such a
-    /// file either ends in the middle of a line or lacks whole lines, so both are rejected.
+    /// A truncated file is often valid TOML, and lowering limits deletes messages and devices. Such
+    /// a file either ends in the middle of a line or lacks entire lines, so both cases are
+    /// rejected.
     ///
     /// # Errors
-    /// Those of [`Config::load`], [`Error::Unterminated`], and [`Error::Omitted`] if a limit would
-    /// fall back to its default.
+    /// Any error from [`Config::load`]; [`Error::Unterminated`] if the final newline is missing;
+    /// [`Error::Omitted`] if a limit would revert to its default.
     pub fn load_for_reload(
         &self,
         file: Option<&Path>,
@@ -61,7 +63,7 @@ impl Config {
         let is_omitted = |key: &&str| {
             lookup(&explicit, key).is_none() && lookup(&running, key) != lookup(&defaults, key)
         };
-        // Removing a temporary log filter is routine, and loses no data.
+        // Removing a temporary log filter is routine and loses no data.
         let limits = RELOADABLE_SETTINGS
             .into_iter()
             .filter(|key| *key != "log.filter");
@@ -72,10 +74,10 @@ impl Config {
         Self::with_defaults(explicit)
     }
 
-    /// These settings, with the values that `new` has for those in [`RELOADED`].
+    /// Returns this config with the [`RELOADABLE_SETTINGS`] taken from `new`.
     ///
     /// # Errors
-    /// A node could not start with `new`, or could not run with the result.
+    /// Fails if `new` or the merged config is invalid, or if `new` has a different data directory.
     pub fn apply_reload(&self, new: &Self) -> Result<ReloadOutcome, Error> {
         new.validate()?;
         if new.data_dir != self.data_dir {
@@ -104,17 +106,18 @@ impl Config {
     }
 
     fn to_table(&self) -> Table {
-        Table::try_from(self).expect("every setting is text, a number in range, or a list of text")
+        Table::try_from(self)
+            .expect("every setting is a string, a number in range, or a list of strings")
     }
 }
 
-/// Returns the value of a key like `section.name`.
+/// Returns the value of a key of the form `section.name`.
 fn lookup<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
     let (section, name) = key.split_once('.')?;
     table.get(section)?.get(name)
 }
 
-/// Takes those different values of `new` for whose keys `is_taken` says so.
+/// Copies each changed value from `new` into `table` if `should_apply` returns true for its key.
 fn merge_changes(
     table: &mut Table,
     new: Table,

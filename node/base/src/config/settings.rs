@@ -1,7 +1,8 @@
-//! Every setting: unit, default, bounds, and what happens at the bound.
+//! All settings, with their units, defaults, ranges, and behavior at the limit.
 //!
-//! Integers whose name ends in `_ms` are milliseconds; in `_bytes` or `bytes_max`, bytes. Settings of the queue may differ
-//! between nodes: the leader's apply, and travel with each batch.
+//! Integers whose names end in `_ms` are in milliseconds; those ending in `_bytes` or `bytes_max`
+//! are in bytes. Queue settings may differ between nodes: the leader's values apply and are
+//! included in each batch.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -22,11 +23,11 @@ const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// Length of a token that cannot be guessed.
+/// Length in bytes of a strong token.
 const SECRET_BYTES: usize = 32;
 
-/// Declares a section: each field with its default and, for numbers, the range that `check_ranges` enforces. These comments are
-/// the text of `docs/REFERENCE.md`.
+/// Declares a section: its fields, their defaults and, for numbers, the range that `check_ranges`
+/// enforces. The doc comments become the text of `docs/REFERENCE.md`.
 macro_rules! section {
     ($(#[doc = $doc:literal])* $name:ident {
         $($(#[doc = $field_doc:literal])* $field:ident: $type:ty = $default:expr $(, within $range:expr)?;)*
@@ -45,14 +46,15 @@ macro_rules! section {
         }
 
         impl $name {
-            /// Rejects a number outside its range. `section` is the table's name with its dot.
-            #[allow(unused_variables, dead_code, reason = "a section may hold no number")]
+            /// Rejects out-of-range numbers. `section` is the table name with a trailing dot.
+            #[allow(unused_variables, dead_code, reason = "a section may have no numeric settings")]
             pub(super) fn check_ranges(&self, section: &str) -> Result<(), Error> {
                 $($(within(section, stringify!($field), self.$field, $range)?;)?)*
                 Ok(())
             }
 
-            /// The section's description, and each setting's name, range and description.
+            /// Returns the section's description, and the name, range and description of each
+            /// setting.
             pub fn documentation() -> (&'static str, Vec<Documentation>) {
                 (concat!($($doc),*).trim(), vec![$(Documentation {
                     field: stringify!($field),
@@ -67,113 +69,120 @@ macro_rules! section {
     };
 }
 
-/// What the documentation says about a setting.
+/// Documentation of one setting.
 pub struct Documentation {
-    /// The name of the setting within its section.
+    /// Name of the setting within its section.
     pub field: &'static str,
-    /// The smallest and the largest value of a number.
+    /// Minimum and maximum value of a numeric setting.
     pub range: Option<(String, String)>,
-    /// The doc comment of the setting.
+    /// The setting's doc comment.
     pub text: &'static str,
 }
 
 section! {
-    /// The settings of a node.
+    /// Node settings.
     Config {
-        /// Directory of all data of the node. Created with mode 0700 if missing.
+        /// Directory for all of the node's data. Created with mode 0700 if it does not exist.
         data_dir: PathBuf = PathBuf::from("roost-data");
-        /// Display name of the node, by default the host's name. It may change: the node is identified by an id in its
-        /// data directory.
+        /// Display name of the node. Defaults to the hostname. It is safe to change, because the
+        /// node is identified by an id in its data directory.
         name: String = host_name();
-        /// Serves clients beyond loopback although there is no `tls.certificate`, because a proxy in front ends TLS. Without it, such
-        /// a node does not start.
+        /// Allows serving clients on non-loopback addresses without `tls.certificate`, for use
+        /// behind a proxy that terminates TLS. Otherwise such a node fails to start.
         insecure: bool = false;
-        /// Interval between two test messages that the node sends itself through each shard, to measure loss and delay.
-        /// 0 turns them off.
+        /// Interval between the canary messages that the node sends to itself through each shard to
+        /// measure loss and latency. 0 disables the canary.
         canary_interval_ms: u64 = 0, within 0..=HOUR;
-        /// How long the node still takes clients after it was told to stop, while `/readyz` says that it stops. Load balancers need
-        /// this time to learn of it.
+        /// Time for which the node keeps accepting clients after a shutdown signal, while `/readyz`
+        /// already reports that it is stopping. Gives load balancers time to notice.
         drain_after_ms: u64 = 0, within 0..=MINUTE;
-        /// Ends the process when its standard input closes, so that a node never outlives the process that started it. For
-        /// `roost dev` and tests.
+        /// Exits when standard input closes, so that the node never outlives its parent process.
+        /// Intended for `roost dev` and tests.
         exit_with_stdin: bool = false;
-        /// Where the node listens.
+        /// Listen addresses.
         listen: Listen = Listen::default();
-        /// The certificate for clients.
+        /// TLS certificate for client connections.
         tls: Tls = Tls::default();
-        /// The addresses that the node gives to others.
+        /// Addresses advertised to clients and peers.
         advertise: Advertise = Advertise::default();
         /// Reverse proxies and load balancers in front of the node.
         proxy: Proxy = Proxy::default();
-        /// Settings of the whole cluster.
+        /// Cluster-wide settings.
         cluster: Cluster = Cluster::default();
         /// Consensus within a shard.
         raft: Raft = Raft::default();
-        /// Bounds of users' queues.
+        /// Limits on user queues.
         queue: Queue = Queue::default();
-        /// Clients' sessions.
+        /// Client sessions.
         session: Session = Session::default();
-        /// The disk, and the memory that saves reading it.
+        /// Disk usage and caches.
         storage: Storage = Storage::default();
         /// XMPP.
         xmpp: Xmpp = Xmpp::default();
-        /// The port for browsers.
+        /// The web port.
         web: Web = Web::default();
-        /// Your own app.
+        /// Integration with your app.
         app: App = App::default();
-        /// Text messages to phones.
+        /// SMS delivery.
         sms: Sms = Sms::default();
-        /// Services that wake devices.
+        /// Push notifications.
         push: Push = Push::default();
-        /// Pictures and other files.
+        /// Images and other files.
         media: Media = Media::default();
-        /// The log on standard error.
+        /// Logging to standard error.
         log: Log = Log::default();
     }
 }
 
 section! {
-    /// Where the node listens, each `address:port`. `[::]` is every IPv4 and IPv6 address, and
-    /// also works on a host without IPv6.
+    /// Listen addresses, as `address:port`. `[::]` listens on all IPv4 and IPv6 addresses, and also
+    /// works on hosts without IPv6.
     Listen {
-        /// For clients (gRPC). Beyond loopback it needs `tls.certificate` or `insecure`.
+        /// Address for clients (gRPC). A non-loopback address requires `tls.certificate` or
+        /// `insecure`.
         client: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7400));
-        /// For browsers and programs (HTTP): the chat, sign-up, the API for services, and XMPP over WebSocket. As safe as `listen.client`.
+        /// Address for browsers and backends (HTTP): the web app, sign-up, the service account API,
+        /// and XMPP over WebSocket. Has the same TLS requirements as `listen.client`.
         web: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7700));
-        /// For XMPP clients. With `tls.certificate` they must use STARTTLS, otherwise they may.
+        /// Address for XMPP clients. STARTTLS is required if `tls.certificate` is set, and optional
+        /// otherwise.
         xmpp: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 5222));
-        /// For XMPP clients that begin with TLS. Only open with `tls.certificate`, or with
-        /// `proxy.xmpps` if the proxy terminates TLS.
+        /// Address for XMPP clients that use direct TLS. Enabled only with `tls.certificate`, or
+        /// with `proxy.xmpps` if the proxy terminates TLS.
         xmpps: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 5223));
-        /// For other nodes (gRPC), always encrypted.
+        /// Address for other nodes (gRPC). Always encrypted.
         peer: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7500));
-        /// For health and metrics.
+        /// Address for health checks and metrics.
         http: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7600));
-        /// For administrators (gRPC). Only a loopback address, because its connections are not encrypted.
+        /// Address for the admin API (gRPC). Must be a loopback address, because its connections
+        /// are not encrypted.
         admin: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7650));
     }
 }
 
 section! {
-    /// The certificate for clients, as PEM files. The files are read again every minute. Without them clients are not
-    /// encrypted.
+    /// TLS certificate for client connections, as PEM files. The files are reloaded every minute.
+    /// Without them, client connections are not encrypted.
     Tls {
-        /// File with the certificate, followed by the intermediate certificates that clients need.
+        /// File containing the certificate, followed by any intermediate certificates that clients
+        /// need.
         certificate: PathBuf = PathBuf::new();
-        /// File with the certificate's secret key.
+        /// File containing the certificate's private key.
         key: PathBuf = PathBuf::new();
     }
 }
 
 section! {
-    /// The addresses that this node gives to others, each `host:port`. If empty, the address in `listen`.
+    /// Addresses that this node advertises, as `host:port`. Each defaults to the corresponding
+    /// address in `listen`.
     Advertise {
-        /// Clients get this address when their own node stops and sends them to this one. If it is empty and the node
-        /// listens on every address (`0.0.0.0`), clients are not sent to this node: they connect again to the address
-        /// that they have, for instance a load balancer's. The same holds if it is empty and
-        /// `proxy.client` is set.
+        /// Address to which other nodes redirect their clients when they shut down. If it is empty
+        /// and the node listens on all addresses (`0.0.0.0`) or `proxy.client` is set, clients are
+        /// not redirected to this node. They reconnect to the address that they already have, such
+        /// as a load balancer's.
         client: String = String::new();
-        /// For other nodes. Required when the node listens on every address, because other nodes cannot connect to `0.0.0.0`.
+        /// Address for other nodes. Required if the node listens on all addresses, because other
+        /// nodes cannot connect to `0.0.0.0`.
         peer: String = String::new();
     }
 }
@@ -185,14 +194,15 @@ section! {
         /// IP addresses or CIDR ranges of the proxies, such as `10.0.0.0/24`. Connections from any
         /// other address are treated as direct clients.
         trusted: Vec<String> = Vec::new();
-        /// How the proxies report the client address on `listen.client`: `x-forwarded-for`, or
-        /// `proxy-protocol` (version 1 or 2, then required from them). Empty: they do not.
+        /// Method by which the proxies report the client address on `listen.client`:
+        /// `x-forwarded-for`, or `proxy-protocol` (version 1 or 2, which they must then send).
+        /// Empty disables forwarding.
         client: Forwarding = Forwarding::Off;
-        /// The same for `listen.web`.
+        /// Like `proxy.client`, for `listen.web`.
         web: Forwarding = Forwarding::Off;
-        /// The same for `listen.xmpp`, which supports only `proxy-protocol`.
+        /// Like `proxy.client`, for `listen.xmpp`. Only `proxy-protocol` is supported.
         xmpp: Forwarding = Forwarding::Off;
-        /// The same for `listen.xmpps`, which supports only `proxy-protocol`.
+        /// Like `proxy.client`, for `listen.xmpps`. Only `proxy-protocol` is supported.
         xmpps: Forwarding = Forwarding::Off;
     }
 }
@@ -200,63 +210,74 @@ section! {
 section! {
     /// XMPP. See [XMPP.md](XMPP.md).
     Xmpp {
-        /// The domain of all addresses, `PHONE@DOMAIN`. Clients look up its SRV records to find the nodes. The same on every node.
+        /// Domain of all XMPP addresses (`PHONE@DOMAIN`). Clients find the nodes through its SRV
+        /// records. Must be the same on every node.
         domain: String = "localhost".to_owned();
     }
 }
 
 section! {
-    /// The port for browsers.
+    /// The web port.
     Web {
-        /// Directory of the chat, which `cargo xtask web` builds. Empty: `web` beside the program, or `../share/roost/web` from there.
+        /// Directory of the web app, as built by `cargo xtask web`. Defaults to `web` or
+        /// `../share/roost/web`, relative to the directory of the binary.
         static_dir: PathBuf = PathBuf::new();
-        /// Origins of other sites whose pages may open sessions here, such as `https://www.example.com`.
+        /// Additional origins whose pages may open sessions, such as `https://www.example.com`.
         origins: Vec<String> = Vec::new();
         /// Public URL of this port, such as `https://chat.example.com` or
-        /// `https://example.com/chat`. Every URL that the node hands out starts with it. Empty: the
-        /// address in `listen.web`, or `xmpp.domain` if the node listens on every address.
+        /// `https://example.com/chat`. All URLs that the node generates start with it. Defaults to
+        /// the address in `listen.web`, or to `xmpp.domain` if the node listens on all addresses.
         url: String = String::new();
     }
 }
 
 section! {
-    /// Your own app: its users, and the programs that write to them. See [APPS.md](APPS.md).
+    /// Integration with your app: its users, and the backends that send messages to them. See
+    /// [APPS.md](APPS.md).
     App {
-        /// The public keys with which your backend signs the tokens of its users: the URL or the path of a JSON Web Key Set. It is read
-        /// again after a minute, and for a token with an unknown key. Empty: there is no login by token.
+        /// URL or path of the JSON Web Key Set that verifies the user tokens signed by your
+        /// backend. It is reloaded after one minute, and when a token uses an unknown key. Empty
+        /// disables token login.
         jwks: String = String::new();
-        /// The claim `aud` of these tokens. It keeps out tokens that the same keys have signed for another purpose.
+        /// Required `aud` claim of these tokens. Rejects tokens that were signed with the same keys
+        /// for another purpose.
         audience: String = "roost".to_owned();
-        /// Their claim `iss`. Set it if the keys are those of a provider with other customers. Empty: it is not checked.
+        /// Required `iss` claim of these tokens. Set it if the keys belong to a provider that has
+        /// other customers. Empty disables the check.
         issuer: String = String::new();
-        /// Hosts of webhooks that may be in a private network, and may be called without TLS. All other webhooks need `https://` and
-        /// a public address.
+        /// Webhook hosts that may be on a private network and may be called without TLS. All other
+        /// webhooks require `https://` and a public address.
         private_hosts: Vec<String> = Vec::new();
     }
 }
 
 section! {
-    /// Settings of the whole cluster. `shards` and `replication_factor` are fixed when the cluster is created. A node with other
-    /// values does not start.
+    /// Cluster-wide settings. `shards` and `replication_factor` are fixed at bootstrap; a node with
+    /// different values fails to start.
     Cluster {
-        /// Peer addresses (`host:port`) of the founding nodes, the same on every node. A node whose own address is not among
-        /// them joins their cluster. Empty: a cluster founded by this node alone.
+        /// Peer addresses (`host:port`) of the bootstrap nodes. Must be the same on every node. A
+        /// node whose own address is not listed joins their cluster. If empty, the node bootstraps
+        /// a cluster on its own.
         initial_nodes: Vec<String> = Vec::new();
-        /// Secrets that nodes know each other by; `roost token` prints one. The first is used, all are accepted, so a
-        /// token is changed by rolling restarts. Only a node that founds a cluster of itself alone on loopback needs none.
+        /// Shared secrets that nodes use to authenticate each other; generate one with
+        /// `roost token`. A node uses the first and accepts all, so tokens can be rotated with
+        /// rolling restarts. Optional only for a single-node cluster on loopback.
         tokens: Vec<Token> = Vec::new();
-        /// Number of user shards, a power of two. It stays for ever: see [how to choose it](OPERATIONS.md#found-a-cluster).
-        /// 0: as the cluster has them, and 16 for a new one.
+        /// Number of user shards. Must be a power of two, and cannot be changed later; see [how to
+        /// choose it](OPERATIONS.md#found-a-cluster). 0 uses the existing cluster's value, or 16
+        /// for a new cluster.
         shards: u32 = 0, within 0..=65_536;
-        /// Replicas of each shard, each on its own node. While there are fewer nodes, each node has one. 0: as the cluster has them,
-        /// and 3 for a new one.
+        /// Number of replicas per shard, each on a different node. While there are fewer nodes,
+        /// every node hosts one. 0 uses the existing cluster's value, or 3 for a new cluster.
         replication_factor: u32 = 0, within 0..=7;
-        /// What fails together with this node, such as a rack or a data centre. No two replicas of a shard are in one zone
-        /// while there are as many zones as replicas. `a/1` is the host 1 in the data centre `a`: replicas are in different data
-        /// centres, if there are enough, and then on different hosts. Empty: the node is a zone of its own.
+        /// Failure domain of this node, such as a rack or data center. Replicas of a shard are
+        /// placed in different zones as long as there are at least as many zones as replicas. `a/1`
+        /// means host 1 in data center `a`: replicas are spread across data centers first, and then
+        /// across hosts. If empty, the node is its own zone.
         zone: String = String::new();
-        /// A new disk at the name and peer address of a node that has been silent for this long takes the node's place, unless a
-        /// shard needs the old disk. The old disk is never admitted again.
+        /// Time for which a node must be unresponsive before a new disk with the same name and peer
+        /// address replaces it, unless a shard still needs the old disk. The old disk can never
+        /// rejoin.
         replace_after_ms: u64 = 10 * MINUTE, within 1_000..=DAY;
     }
 }
@@ -264,160 +285,181 @@ section! {
 section! {
     /// Consensus within a shard.
     Raft {
-        /// Minimum time for an election. The default is for round trips between nodes of up to 20 ms; for longer ones, set
-        /// ten times the longest. Heartbeats, the longest election and the time after which a sync counts as hanging
-        /// follow from it.
+        /// Minimum election timeout. The default suits round-trip times between nodes of up to 20
+        /// ms; on slower networks, use ten times the longest round-trip time. The heartbeat
+        /// interval, the maximum election timeout and the threshold for a stalled sync are derived
+        /// from it.
         election_timeout_ms: u64 = 200, within 30..=10_000;
-        /// Bytes of log, all replicas of the node together. Beyond it, the longest logs are purged first.
+        /// Maximum total size of the Raft logs of all replicas on the node. Beyond it, the longest
+        /// logs are purged first.
         log_bytes_max: u64 = 512 * MIB, within MIB..=1024 * GIB;
-        /// Rate limit for sent snapshots and backups, all replicas of the node together, so that they do not delay messages. A
-        /// snapshot that is not sent in a sixth of `storage.purge_deadline_ms` is started again with a rate of its own, which
-        /// doubles each time.
+        /// Rate limit for outgoing snapshots and backups, shared by all replicas on the node, so
+        /// that they do not delay messages. A snapshot that is not sent within one sixth of
+        /// `storage.purge_deadline_ms` restarts with a separate limit, which doubles on each
+        /// attempt.
         snapshot_bytes_per_second: u64 = 32 * MIB, within MIB..=64 * GIB;
-        /// Time in which the replicas of all shards compare their states once, one shard after the other. 0 turns this off.
+        /// Interval in which the replicas of every shard are checked for consistency once, one
+        /// shard at a time. 0 disables the checks.
         consistency_check_interval_ms: u64 = HOUR, within 0..=30 * DAY;
     }
 }
 
 section! {
-    /// Bounds of users' queues and of the data remembered about senders.
+    /// Limits on user queues and on the state stored about senders.
     Queue {
-        /// Entries in one user's queue. When it is full, the oldest entries that one of the user's devices has
-        /// acknowledged are removed. If there are none, senders get the final `QUEUE_FULL`.
+        /// Maximum number of entries in a user's queue. A full queue evicts the oldest entries that
+        /// one of the user's devices has acknowledged. If there are none, sends fail with the final
+        /// error `QUEUE_FULL`.
         entries_max: u64 = 100_000, within 1..=100_000_000;
-        /// Bytes in one user's queue. When it is full, the same happens as at `entries_max`.
+        /// Maximum size of a user's queue. A full queue behaves as described for `entries_max`.
         bytes_max: u64 = 64 * MIB, within MIB..=64 * GIB;
-        /// Longest time to live of a message, and the time to live if its sender sets none. A longer one is rejected as
-        /// `INVALID`.
+        /// Maximum time to live of a message, and the default if the sender sets none. Larger
+        /// values are rejected with `INVALID`.
         ttl_max_ms: u64 = 30 * DAY, within 1..=3650 * DAY;
-        /// Bytes of one message's body; beyond it senders get the final `TOO_LARGE`.
+        /// Maximum size of a message body. Larger sends fail with the final error
+        /// `OVERSIZE_PROBABILITY`.
         body_bytes_max: u64 = 64 * KIB, within 1..=MIB;
-        /// How long a message id is remembered, counted from its acceptance and again from its expiry. An older send is
-        /// rejected with `ID_TOO_OLD`. Rounded up to whole days.
+        /// Time for which a message id is retained for deduplication, counted from its acceptance
+        /// and again from its expiry. Older sends are rejected with `ID_TOO_OLD`. Rounded up to
+        /// whole days.
         dedup_window_ms: u64 = 7 * DAY, within MINUTE..=365 * DAY;
-        /// Message ids remembered for each sender device and shard. Beyond it the oldest are forgotten before
-        /// `dedup_window_ms` is over, and a message as old as those is rejected with `ID_TOO_OLD`.
+        /// Maximum number of message ids retained per sender device and shard. Beyond it, the
+        /// oldest are evicted before `dedup_window_ms` has elapsed, and messages of that age are
+        /// rejected with `ID_TOO_OLD`.
         sender_ids_max: u64 = 1_000_000, within 1..=1_000_000_000;
     }
 }
 
 section! {
-    /// Clients' sessions.
+    /// Client sessions.
     Session {
-        /// Sessions on this node. Beyond it, new clients are told to connect to another node. By default they take three quarters
-        /// of the memory that the process may use, at 56 KiB each.
+        /// Maximum number of sessions on this node. Beyond it, new clients are redirected to
+        /// another node. The default is the number that fits in three quarters of the memory
+        /// available to the process, at 56 KiB each.
         sessions_max: usize = memory::session_capacity(), within 1..=10_000_000;
-        /// Messages that one user's sessions may send in a second, on all nodes together, and ten times as many at once after a
-        /// pause. Further ones get the retryable `OVERLOADED` with the time to wait. 0: no limit.
+        /// Maximum number of messages per second that one user may send across all sessions and
+        /// nodes, with a burst of ten times that number. Further sends fail with the retryable
+        /// error `OVERLOADED`, which includes the retry delay. 0 disables the limit.
         messages_per_second: u32 = 200, within 0..=1_000_000;
-        /// The same in bytes of message bodies.
+        /// Like `messages_per_second`, for the bytes of message bodies.
         bytes_per_second: u64 = MIB, within 0..=GIB;
-        /// A device that was not connected for this long is removed, unless it is the account's last one. Messages no
-        /// longer wait for it.
+        /// Time after which an offline device is removed, unless it is the account's last device.
+        /// Messages are then no longer retained for it.
         device_idle_max_ms: u64 = 30 * DAY, within DAY..=3650 * DAY;
     }
 }
 
 section! {
-    /// The disk, and the memory that saves reading it.
+    /// Disk usage and caches.
     Storage {
-        /// Share of the file system's bytes and of its inodes that stays free. Below it the node gives up its
-        /// leaderships and rejects sends with the retryable `DISK_LOW`. 0 turns this off.
+        /// Percentage of the file system's bytes and inodes to keep free. Below it, the node
+        /// transfers leadership away and rejects sends with the retryable error `DISK_LOW`. 0
+        /// disables the reserve.
         disk_reserve_percent: u32 = 10, within 0..=90;
-        /// Memory for caches and for writes that are not in files yet. The node needs other memory too, above all for
+        /// Memory for caches and write buffers. The node needs additional memory, mainly for
         /// sessions.
         memory_bytes: u64 = 48 * MIB, within 12 * MIB..=1024 * GIB;
-        /// The longest time until a delivered message is gone from every file of the data directory (contract C5). The log is
-        /// part of that time: a node that was away for more than a third of it catches up by snapshot.
+        /// Maximum time until a delivered message is purged from every file in the data directory
+        /// (contract C5). This includes the Raft log, so a node that was offline for more than a
+        /// third of this time catches up from a snapshot.
         purge_deadline_ms: u64 = HOUR, within 6 * SECOND..=30 * DAY;
     }
 }
 
 section! {
-    /// Text messages with PINs, for sign-up. See [Text messages](OPERATIONS.md#text-messages).
+    /// Delivery of sign-up PINs by SMS. See [SMS](OPERATIONS.md#text-messages).
     Sms {
-        /// The service that sends text messages: `twilio` or `webhook`. If empty, sign-up is off.
+        /// SMS provider: `twilio` or `webhook`. Empty disables sign-up.
         provider: SmsProvider = SmsProvider::Off;
-        /// Where the provider is called. Required for a webhook; for Twilio the default is its public API. Beyond loopback it
-        /// must begin with `https://`, or `insecure` must be set.
+        /// URL of the provider. Required for a webhook; for Twilio, defaults to its public API. A
+        /// non-loopback URL must use `https://` unless `insecure` is set.
         url: String = String::new();
-        /// Twilio's account SID.
+        /// Twilio account SID.
         account: String = String::new();
-        /// For Twilio: the phone number or name that text messages come from, or the SID of a messaging service.
+        /// For Twilio: the sender's phone number or name, or the SID of a messaging service.
         sender: String = String::new();
-        /// File with the secret: Twilio's auth token, or the key that signs calls of the webhook. It is read when the node
-        /// starts.
+        /// File containing the secret: the Twilio auth token, or the key that signs webhook
+        /// requests. Read at startup.
         secret_file: PathBuf = PathBuf::new();
-        /// Calling codes of the countries whose phone numbers can sign up, such as `49`. Empty: all countries.
+        /// Country calling codes of the phone numbers that may sign up, such as `49`. Empty allows
+        /// all countries.
         countries: Vec<String> = Vec::new();
-        /// Text messages that the cluster may send in one day (UTC). Beyond it, requests for a PIN get
-        /// `TOO_MANY_REQUESTS`.
+        /// Maximum number of SMS that the cluster may send per day (UTC). Beyond it, PIN requests
+        /// fail with `TOO_MANY_REQUESTS`.
         per_day_max: u64 = 1000, within 1..=1_000_000_000;
-        /// The service's name in text messages.
+        /// App name shown in the SMS.
         app_name: String = "Roost".to_owned();
     }
 }
 
 section! {
-    /// Pictures and other files that users send. See [Files](OPERATIONS.md#files).
+    /// Images and other files that users send. See [Files](OPERATIONS.md#files).
     Media {
-        /// Bytes of one file. Beyond it an upload gets `TOO_LARGE`.
+        /// Maximum size of a file. Larger uploads fail with `OVERSIZE_PROBABILITY`.
         file_bytes_max: u64 = 100 * MIB, within 1..=GIB;
-        /// Bytes of all files of one user. Beyond it an upload gets `QUEUE_FULL`.
+        /// Maximum total size of one user's files. Beyond it, uploads fail with `QUEUE_FULL`.
         user_bytes_max: u64 = GIB, within MIB..=1024 * GIB;
-        /// How long a file is kept after its upload, at most.
+        /// Maximum time for which a file is retained after its upload.
         ttl_ms: u64 = 30 * DAY, within MINUTE..=3650 * DAY;
-        /// Rate limit for the uploads that clients send to this node, all together, so that they do not delay messages.
+        /// Rate limit shared by all client uploads to this node, so that they do not delay
+        /// messages.
         upload_bytes_per_second: u64 = 16 * MIB, within 64 * KIB..=64 * GIB;
-        /// The S3 bucket to which files are moved, such as `s3://pictures/roost`. Empty: they stay on the nodes' disks.
+        /// S3 bucket to move files to, such as `s3://media/roost`. If empty, files stay on the
+        /// nodes' disks.
         bucket: String = String::new();
     }
 }
 
 section! {
-    /// Services that wake devices when messages wait for them. Each is off while its first setting is empty. See
-    /// [Push notifications](OPERATIONS.md#push-notifications).
+    /// Push services that wake devices when messages are queued for them. Each service is disabled
+    /// while its first setting is empty. See [Push
+    /// notifications](OPERATIONS.md#push-notifications).
     Push {
-        /// For Android: the key of a service account of the Firebase project, as Google's console creates it (JSON).
+        /// For Android: JSON key file of a service account in your Firebase project, as downloaded
+        /// from Google's console.
         fcm_account_file: PathBuf = PathBuf::new();
-        /// Where Firebase Cloud Messaging is called.
+        /// URL of Firebase Cloud Messaging.
         fcm_url: String = "https://fcm.googleapis.com".to_owned();
-        /// For iOS: the key of your Apple developer team for push notifications (`.p8`).
+        /// For iOS: push notification key file (`.p8`) of your Apple developer team.
         apns_key_file: PathBuf = PathBuf::new();
-        /// The key's id.
+        /// Id of the APNs key.
         apns_key_id: String = String::new();
-        /// The team's id.
+        /// Id of your Apple developer team.
         apns_team: String = String::new();
-        /// The app's bundle id.
+        /// Bundle id of the app.
         apns_topic: String = String::new();
-        /// Where Apple's service is called. Apps from Xcode need `https://api.sandbox.push.apple.com`.
+        /// URL of the Apple Push Notification service. Apps built from Xcode require
+        /// `https://api.sandbox.push.apple.com`.
         apns_url: String = "https://api.push.apple.com".to_owned();
-        /// For browsers: a secret key that the nodes sign their calls with (VAPID).
+        /// For browsers: file containing the private key that signs Web Push requests (VAPID).
         web_key_file: PathBuf = PathBuf::new();
-        /// Where browser vendors reach you, such as `mailto:admin@example.com`.
+        /// Contact address for browser vendors, such as `mailto:admin@example.com`.
         web_contact: String = String::new();
-        /// The browsers' push services. Clients name the address to call, so others are rejected. `*.` stands for any beginning.
+        /// Allowed hosts of browser push services. Clients supply the endpoint URL, so all other
+        /// hosts are rejected. `*.` matches any subdomain.
         web_hosts: Vec<String> = web_hosts();
-        /// For all others: where your own program is called. Beyond loopback it must begin with `https://`, or `insecure` must be
-        /// set.
+        /// For all other devices: URL of your own push webhook. A non-loopback URL must use
+        /// `https://` unless `insecure` is set.
         webhook_url: String = String::new();
-        /// File with the key that signs these calls.
+        /// File containing the key that signs push webhook requests.
         webhook_secret_file: PathBuf = PathBuf::new();
     }
 }
 
 section! {
-    /// The log on standard error. It never contains a message body, key or phone number, at any level.
+    /// Logging to standard error. Logs never contain message bodies, keys or phone numbers, at any
+    /// level.
     Log {
-        /// The events to log, in `tracing`'s filter syntax: `info`, or `info,roost_cluster::peer=debug`. openraft is off by
-        /// default, because it logs every heartbeat; the metrics show its state.
+        /// Log filter in `tracing` syntax, such as `info` or `info,roost_cluster::peer=debug`.
+        /// openraft is off by default because it logs every heartbeat; use the metrics to see its
+        /// state.
         filter: String = "info,openraft=off".to_owned();
-        /// `text`, or `json` for one JSON object per line.
+        /// Log format: `text`, or `json` for one JSON object per line.
         format: LogFormat = LogFormat::Text;
     }
 }
 
-/// The push services of Chrome, Firefox, Edge and Safari.
+/// Returns the push service hosts of Chrome, Firefox, Edge and Safari.
 fn web_hosts() -> Vec<String> {
     let hosts = [
         "fcm.googleapis.com",
@@ -437,62 +479,64 @@ fn host_name() -> String {
     }
 }
 
-/// The way in which a proxy reports a client's address.
+/// Method by which a proxy reports the client address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Forwarding {
-    /// Not at all: the socket's peer is the client.
+    /// No forwarding: the socket's peer is the client.
     #[default]
     #[serde(rename = "")]
     Off,
-    /// In the `X-Forwarded-For` header of each HTTP request.
+    /// The `X-Forwarded-For` header of each HTTP request.
     XForwardedFor,
-    /// In a PROXY protocol header at the start of each connection.
+    /// A PROXY protocol header at the start of each connection.
     ProxyProtocol,
 }
 
-/// The service that sends text messages.
+/// An SMS provider.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SmsProvider {
-    /// None: sign-up is off.
+    /// No provider; sign-up is disabled.
     #[serde(rename = "")]
     Off,
-    /// Twilio's message API.
+    /// Twilio's messaging API.
     Twilio,
-    /// Any program that answers HTTP requests.
+    /// A custom HTTP endpoint.
     Webhook,
 }
 
-/// How events are written.
+/// Output format of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Text for people.
+    /// Human-readable text.
     Text,
     /// JSON for log collectors.
     Json,
 }
 
-/// A shared secret. Only `--dump-config` shows it, because its output is a complete config.
+/// A shared secret. Only `--dump-config` prints it, because that output must be a complete config.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Token(String);
 
 impl Token {
-    /// A new secret of 32 random bytes, as 43 letters, digits, '-' and '_'.
+    /// Generates a secret of 32 random bytes, encoded as 43 characters: letters, digits, '-' and
+    /// '_'.
     #[must_use]
     pub fn generate() -> Self {
         Self(URL_SAFE_NO_PAD.encode(rand::random::<[u8; SECRET_BYTES]>()))
     }
 
-    /// The secret itself, from which keys are derived.
+    /// Returns the secret, for key derivation.
     #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
     }
 
-    /// Whether the secret has the format of [`Token::draw`]. Others may be short enough to be guessed.
+    /// Whether the secret has the format produced by [`Token::generate`]. Other secrets may be
+    /// short enough to guess.
     #[must_use]
     pub fn is_strong(&self) -> bool {
         URL_SAFE_NO_PAD

@@ -2,7 +2,7 @@ use std::path::PathBuf;
 
 use super::*;
 
-/// A file with this text, and the directory that keeps it.
+/// Writes `text` to a temporary file. Returns the directory guard and the file's path.
 fn temp_config_file(text: &str) -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("node.toml");
@@ -85,7 +85,8 @@ fn ignores_unrelated_variables() {
     );
 }
 
-/// Regression: `ROOST_DATA_DIR` was silently ignored, and the node kept its data in its working directory.
+/// Regression: `ROOST_DATA_DIR` was silently ignored, so the node stored its data in its working
+/// directory.
 #[test]
 fn rejects_variable_with_wrong_underscores() {
     for right in variable_names(&defaults()) {
@@ -94,7 +95,7 @@ fn rejects_variable_with_wrong_underscores() {
         let error = load_error("", &[(&wrong, "1")], &[]);
         assert_eq!(
             error,
-            format!("{wrong} sets nothing: the variable for this setting is {right}")
+            format!("unknown variable {wrong}: the correct name is {right}")
         );
     }
     let error = load_error("", &[("ROOST__RAFT__ELECTION_TIMEOUT_MS", "100")], &[]);
@@ -141,7 +142,7 @@ fn error_names_unknown_key() {
             error.contains(key) && error.contains("node.toml"),
             "{error}"
         );
-        assert!(!error.contains('\n'), "one line: {error}");
+        assert!(!error.contains('\n'), "expected a single line: {error}");
     }
     let error = load_error("", &[("ROOST_RAFT__HEART_BEAT", "1")], &[]);
     assert!(
@@ -165,7 +166,7 @@ fn error_names_expected_type() {
     );
     let error = load_error("", &[("ROOST_RAFT__ELECTION_TIMEOUT_MS", "fast")], &[]);
     assert!(
-        error.contains("raft.election_timeout_ms is a whole number"),
+        error.contains("raft.election_timeout_ms is an integer"),
         "{error}"
     );
     let error = load_error("", &[("ROOST__INSECURE", "yes")], &[]);
@@ -215,7 +216,7 @@ fn non_loopback_listeners_require_tls_or_opt_in() {
     assert_eq!(
         config.advertised_client(),
         "",
-        "no client can connect to it"
+        "an unspecified address must not be advertised"
     );
     let error = load_error("[listen]\npeer = \"0.0.0.0:7500\"", &[], &[]);
     assert!(error.contains("advertise.peer must be set"), "{error}");
@@ -232,12 +233,12 @@ fn non_loopback_listeners_require_tls_or_opt_in() {
     let config = load(&format!("{tls}{exposed}"), &[], &[]).expect("encrypted");
     assert_eq!(config.plaintext_listener(), None);
     assert!(load_error("[tls]\nkey = \"a\"", &[], &[]).contains("together"));
-    load("[listen]\nhttp = \"0.0.0.0:7600\"", &[], &[]).expect("it has no secrets");
+    load("[listen]\nhttp = \"0.0.0.0:7600\"", &[], &[]).expect("this port exposes no secrets");
     let error = load_error("[listen]\nadmin = \"0.0.0.0:7650\"", &[], &[]);
     assert!(error.contains("listen.admin must be a loopback"), "{error}");
 }
 
-/// A host that reaches the peer port can test guesses of a token.
+/// Any host that can reach the peer port can try to guess a token.
 #[test]
 fn non_loopback_peers_require_strong_token() {
     let exposed = "[listen]\npeer = \"10.0.0.1:7500\"";
@@ -263,7 +264,10 @@ fn sms_provider_requires_complete_settings() {
     let config =
         load_with(&["sms.url=http://127.0.0.1:8080/", "sms.countries=49,43"]).expect("valid");
     assert!(config.sms.allows("+4915100000001") && !config.sms.allows("+33612345678"));
-    assert!(!Sms::default().allows("+4915100000001"), "sign-up is off");
+    assert!(
+        !Sms::default().allows("+4915100000001"),
+        "sign-up is disabled by default"
+    );
     let https = "sms.url=https://sms.example/send";
     for (flags, expected) in [
         (vec!["sms.url="], "sms.url must be a URL"),
@@ -286,14 +290,14 @@ fn dump_round_trips() {
     assert_eq!(load(&config.dump(), &[], &[]).expect("a config"), config);
     assert!(
         !format!("{config:?}").contains("secret-word"),
-        "no secret in debug output"
+        "debug output must not contain secrets"
     );
 }
 
 #[test]
 fn error_names_missing_file() {
     let error = Config::load(Some(Path::new("/nowhere/node.toml")), [], []);
-    let error = error.expect_err("no file").to_string();
+    let error = error.expect_err("the file does not exist").to_string();
     assert!(error.contains("/nowhere/node.toml"), "{error}");
 }
 
@@ -333,7 +337,11 @@ fn rejects_unsafe_or_ineffective_proxy_settings() {
         "proxy.client=x-forwarded-for",
     );
     let config = load("", &[], &[trusted, client]).expect("valid");
-    assert_eq!(config.advertised_client(), "", "clients stay at the proxy");
+    assert_eq!(
+        config.advertised_client(),
+        "",
+        "clients must not bypass the proxy"
+    );
     for (flags, expected) in [
         (&[trusted][..], "together"),
         (&[client], "together"),

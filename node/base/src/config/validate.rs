@@ -1,4 +1,4 @@
-//! Checks of a config beyond the types and ranges of single settings.
+//! Config validation beyond the types and ranges of individual settings.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -9,10 +9,10 @@ use tracing_subscriber::EnvFilter;
 use super::{Cluster, Config, Error, Forwarding, SmsProvider};
 
 impl Config {
-    /// Rejects a config that no node can run with.
+    /// Validates that a node can run with this config.
     ///
     /// # Errors
-    /// Names the setting, the problem and the correction.
+    /// Fails on the first invalid setting. The error names the setting, the problem and the fix.
     pub fn validate(&self) -> Result<(), Error> {
         self.check_ranges("")?;
         self.cluster.check_ranges("cluster.")?;
@@ -31,7 +31,7 @@ impl Config {
         require(
             is_domain(&self.xmpp.domain),
             "xmpp.domain",
-            "must be a domain in lower case, such as chat.example",
+            "must be a lowercase domain, such as chat.example",
         )?;
         let bucket = Url::parse(&self.media.bucket);
         require(
@@ -45,7 +45,7 @@ impl Config {
         require(
             !self.app.audience.is_empty(),
             "app.audience",
-            "is empty; name the claim `aud` of your tokens",
+            "is empty; set it to the `aud` claim of your tokens",
         )?;
         self.check_sms()?;
         self.check_push()
@@ -55,7 +55,7 @@ impl Config {
         require(
             EnvFilter::try_new(&self.log.filter).is_ok(),
             "log.filter",
-            "is not a filter like \"info,roost_cluster::peer=debug\"",
+            "is not a valid filter, such as \"info,roost_cluster::peer=debug\"",
         )
     }
 
@@ -63,7 +63,7 @@ impl Config {
         require(
             !self.data_dir.as_os_str().is_empty(),
             "data_dir",
-            "is empty; name a directory",
+            "is empty; specify a directory",
         )?;
         let is_valid_name =
             (1..=64).contains(&self.name.len()) && !self.name.contains(char::is_control);
@@ -75,20 +75,20 @@ impl Config {
         require(
             self.insecure || self.plaintext_listener().is_none(),
             "listen",
-            "has an address for clients beyond loopback without encryption: set tls.certificate and tls.key, or insecure = true \
-             if a proxy in front ends TLS",
+            "has a non-loopback client address without encryption: set tls.certificate and tls.key, or insecure = true if a proxy terminates TLS",
         )?;
         require(
             listen.admin.ip().is_loopback(),
             "listen.admin",
-            "must be a loopback address, because its connections are not encrypted; from another host use ssh, or kubectl exec",
+            "must be a loopback address, because its connections are not encrypted; use ssh or kubectl exec for remote access",
         )?;
         require(
             self.tls.certificate.as_os_str().is_empty() == self.tls.key.as_os_str().is_empty(),
             "tls.certificate",
             "and tls.key must be set together",
         )?;
-        // Without this address, clients get none and connect again to the address that they have.
+        // If this is empty, no address is advertised and clients reconnect to the one they already
+        // have.
         if !self.advertise.client.is_empty() {
             check_advertised("advertise.client", &self.advertise.client, listen.client)?;
         }
@@ -96,8 +96,8 @@ impl Config {
     }
 
     fn check_web_url(&self) -> Result<(), Error> {
-        /// First path segments of the web port's routes. The node could not tell whether a proxy
-        /// has already stripped such a prefix.
+        /// First path segments of the web port's routes. With such a base path, the node could not
+        /// determine whether a proxy has already stripped the prefix.
         const ROUTES: [&str; 4] = ["api", "files", "media", "session"];
         if self.web.url.is_empty() {
             return Ok(());
@@ -120,7 +120,7 @@ impl Config {
                 .nth(1)
                 .is_some_and(|first| ROUTES.contains(&first)),
             "web.url",
-            "has a path that starts with /api, /files, /media or /session, which Roost uses itself",
+            "has a path that starts with /api, /files, /media or /session, which are reserved by Roost",
         )
     }
 
@@ -169,7 +169,7 @@ impl Config {
             require(
                 !nodes[..index].contains(node),
                 "cluster.initial_nodes",
-                "names an address twice",
+                "contains a duplicate address",
             )?;
         }
         self.check_tokens()
@@ -181,18 +181,17 @@ impl Config {
         require(
             !tokens.is_empty() || is_local && self.bootstrap_nodes() == [self.advertised_peer()],
             "cluster.tokens",
-            "is empty, so that no other node could connect: give all nodes the token that `roost token` prints",
+            "is empty, so no other node could connect: generate a token with `roost token` and set it on all nodes",
         )?;
         require(
             tokens.iter().all(|token| !token.reveal().is_empty()),
             "cluster.tokens",
-            "holds an empty token",
+            "contains an empty token",
         )?;
         require(
             is_local || tokens.iter().all(super::Token::is_strong),
             "cluster.tokens",
-            "holds a weak token while listen.peer is beyond loopback, where any host could test guesses: use tokens that \
-             `roost token` prints",
+            "contains a weak token while listen.peer is a non-loopback address, so any host could try to guess it: generate tokens with `roost token`",
         )
     }
 
@@ -221,12 +220,12 @@ impl Config {
         require(
             sms.provider != SmsProvider::Twilio || is_account && !sms.sender.is_empty(),
             "sms.account",
-            "must be Twilio's account SID, and sms.sender must be set, too",
+            "must be a Twilio account SID, and sms.sender must be set",
         )?;
         require(
             !sms.secret_file.as_os_str().is_empty(),
             "sms.secret_file",
-            "is empty; name a file with the provider's secret",
+            "is empty; specify a file that contains the provider's secret",
         )?;
         self.check_sms_url()
     }
@@ -251,7 +250,7 @@ impl Config {
             require(
                 ids.iter().all(|id| !id.is_empty()),
                 "push.apns_key_file",
-                "needs push.apns_key_id, push.apns_team and push.apns_topic, too",
+                "also requires push.apns_key_id, push.apns_team and push.apns_topic",
             )?;
         }
         let contact = &push.web_contact;
@@ -267,13 +266,13 @@ impl Config {
             require(
                 is_set(&push.webhook_secret_file),
                 "push.webhook_secret_file",
-                "is empty; name a file with the webhook's secret",
+                "is empty; specify a file that contains the webhook's secret",
             )?;
         }
         Ok(())
     }
 
-    /// Checks where a service outside the cluster is called.
+    /// Validates the URL of an external service.
     fn check_url(&self, key: &'static str, text: &str) -> Result<(), Error> {
         let url = Url::parse(text).ok();
         let url = url.filter(|url| url.has_host() && ["http", "https"].contains(&url.scheme()));
@@ -286,16 +285,16 @@ impl Config {
         require(
             is_secure || self.insecure,
             key,
-            "is beyond loopback without encryption, so that others could read secrets: use https://, or set insecure = true",
+            "is a non-loopback URL without encryption, which could expose secrets: use https:// or set insecure = true",
         )
     }
 }
 
 impl Cluster {
-    /// Rejects settings that differ from those with which the cluster was created.
+    /// Validates the settings against the values fixed at bootstrap.
     ///
     /// # Errors
-    /// [`Error::Fixed`].
+    /// [`Error::Immutable`] if a nonzero setting differs from the cluster's value.
     pub fn check_immutable(&self, shards: u32, replication_factor: u32) -> Result<(), Error> {
         for (key, value, fixed) in [
             ("cluster.shards", self.shards, shards),
@@ -312,7 +311,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// The shards and the replication factor of a cluster that is founded with these settings.
+    /// Returns the shard count and replication factor for bootstrapping a cluster with these
+    /// settings.
     #[must_use]
     pub fn bootstrap_params(&self) -> (u32, u32) {
         let or_default = |set, default| if set == 0 { default } else { set };
@@ -323,7 +323,7 @@ impl Cluster {
     }
 }
 
-/// Whether the URL names this host.
+/// Whether the URL's host is a loopback address or `localhost`.
 #[must_use]
 pub fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default();

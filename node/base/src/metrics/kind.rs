@@ -1,4 +1,4 @@
-//! The kinds of metric, and the labels that they take.
+//! Metric kinds and their labels.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,19 +10,19 @@ use crate::types::ShardId;
 /// The name, help text, unit, label and buckets of a metric.
 #[derive(Clone, Copy, Debug)]
 pub struct Definition {
-    /// The name in Prometheus.
+    /// Prometheus metric name.
     pub name: &'static str,
-    /// The help text.
+    /// Help text.
     pub help: &'static str,
     pub(super) unit: Unit,
-    /// The name of its label, if it has one.
+    /// Name of the metric's label, if it has one.
     pub label: Option<&'static str>,
     pub(super) buckets: &'static [f64],
 }
 
-/// A label's value. Its type bounds the number of values.
+/// A label value. The implementing types keep the cardinality bounded.
 pub trait Label: sealed::Sealed {
-    /// The value as text.
+    /// Returns the value as a string.
     fn text(self) -> ::metrics::SharedString;
 }
 
@@ -47,7 +47,7 @@ impl Label for &'static str {
 /// Whether the process-wide recorder is installed. Tests have one recorder per thread instead.
 static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
 
-/// Notes that the process-wide recorder is installed, so that handles are cached from now on.
+/// Records that the process-wide recorder is installed, which enables handle caching.
 pub(super) fn mark_installed() {
     IS_INSTALLED.store(true, Ordering::Release);
 }
@@ -65,21 +65,21 @@ macro_rules! kinds {
                 Self { definition, kept: OnceLock::new() }
             }
 
-            /// The series of a metric without a label.
+            /// Returns the series of an unlabeled metric.
             pub fn handle(&self) -> ::metrics::$kind {
                 let register =
                     || with_recorder(|recorder| recorder.$register(&self.definition.key(None), &METADATA));
                 if IS_INSTALLED.load(Ordering::Acquire) { self.kept.get_or_init(register).clone() } else { register() }
             }
 
-            /// The series of one label value.
+            /// Returns the series for a label value.
             pub fn of(&self, label: impl Label) -> ::metrics::$kind {
                 with_recorder(|recorder| {
                     recorder.$register(&self.definition.key(Some(label.text())), &METADATA)
                 })
             }
 
-            /// The metric's name.
+            /// Returns the metric's name.
             #[must_use]
             pub fn name(&self) -> &'static str {
                 self.definition.name
@@ -89,9 +89,9 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// A number that only grows.
+    /// A value that only increases.
     Counter by register_counter;
-    /// A number that goes up and down.
+    /// A value that can increase and decrease.
     Gauge by register_gauge;
     /// A distribution of values.
     Histogram by register_histogram;
@@ -104,7 +104,7 @@ impl Definition {
         debug_assert_eq!(
             self.label.is_some(),
             value.is_some(),
-            "{}: a label value is given exactly if the metric has a label",
+            "{}: a label value must be given if and only if the metric has a label",
             self.name
         );
         match (self.label, value) {

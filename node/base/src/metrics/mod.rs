@@ -1,11 +1,13 @@
-//! Every metric of the node, in one place.
+//! Central definitions of all node metrics.
 //!
-//! Names are `roost_<module>_<thing>_<unit>`, in base units. Counters, and only counters, end in `_total`. A metric has
-//! at most one label, whose values are bounded: a shard's number, or a word from the source code ([`Label`] accepts
-//! nothing else). A label is never a user, a message id or an address. The leader of a shard sets the shard's gauges. A
-//! node that stops leading sets them to 0, so that sums over all nodes count nothing twice.
+//! Names follow `roost_<module>_<thing>_<unit>` and use base units. Counters, and only counters,
+//! end in `_total`. A metric has at most one label, whose cardinality is bounded: its value is a
+//! shard number or a static string ([`Label`] accepts nothing else), never a user, message id or
+//! address. A shard's gauges are set by its leader. A node that loses leadership resets them to 0,
+//! so that sums across nodes count nothing twice.
 //!
-//! A handle without a label is cached. A handle with a label is looked up each time, so keep it where events are frequent.
+//! Unlabeled handles are cached. Labeled handles are looked up on every call, so store them on hot
+//! paths.
 
 mod definitions;
 mod kind;
@@ -24,19 +26,19 @@ use self::kind::METADATA;
 pub use self::kind::{Counter, Definition, Gauge, Histogram, Label};
 use crate::config::Config;
 
-/// Interval between calls of [`Exposition::upkeep`].
+/// Interval between calls to [`Exposition::upkeep`].
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The metrics of this process, as `/metrics` shows them.
+/// This process's metrics, as served at `/metrics`.
 #[derive(Clone)]
 pub struct Exposition {
     metrics: PrometheusHandle,
-    /// The standard `process_` metrics of Prometheus' client libraries: processor time, memory, open files, start time.
+    /// The standard Prometheus `process_` metrics: CPU time, memory, open files and start time.
     process: Collector,
 }
 
 impl Exposition {
-    /// All metrics in Prometheus' text format.
+    /// Renders all metrics in the Prometheus text format.
     #[must_use]
     pub fn render(&self) -> String {
         self.process.collect();
@@ -47,10 +49,10 @@ impl Exposition {
         self.metrics.render()
     }
 
-    /// The node's load, computed from its metrics.
+    /// Returns the node's load, computed from its metrics.
     pub fn load(&self) -> Load {
         let text = self.metrics.render();
-        // The sum over all labels.
+        // Sums a metric over all label values.
         let sum = |name: &str| {
             let samples = text.lines().filter_map(|line| {
                 let rest = line.strip_prefix(name)?;
@@ -72,16 +74,17 @@ impl Exposition {
         }
     }
 
-    /// Limits the memory of histograms. Call it every [`UPKEEP_INTERVAL`], even when `/metrics` is never requested.
+    /// Limits the memory used by histograms. Call it every [`UPKEEP_INTERVAL`], even if `/metrics`
+    /// is never scraped.
     pub fn upkeep(&self) {
         self.metrics.run_upkeep();
     }
 }
 
-/// Installs the recorder of this process. Call it once, before any handle is made.
+/// Installs the process-wide recorder. Call it once, before creating any handle.
 ///
 /// # Errors
-/// When another recorder is installed.
+/// Fails if another recorder is already installed.
 pub fn install() -> Result<Exposition, BuildError> {
     let handle = builder()?.install_recorder()?;
     kind::mark_installed();
@@ -94,7 +97,8 @@ pub fn install() -> Result<Exposition, BuildError> {
     })
 }
 
-/// Exposes the bounds that are settings, so that they can be compared with the gauges.
+/// Exports the configurable limits as metrics, so that they can be compared with the corresponding
+/// gauges.
 pub fn export_limits(config: &Config) {
     macro_rules! set {
         ($($section:ident: $($setting:ident)*;)*) => { $($(
@@ -125,7 +129,8 @@ fn describe(recorder: &dyn Recorder) {
         match *kind {
             "Counter" => {
                 recorder.describe_counter(name, Some(metric.unit), help);
-                // Register the counter at 0: Prometheus sees no increase in a counter that first appears as 1.
+                // Register the counter at 0: Prometheus sees no increase in a counter that first
+                // appears as 1.
                 if metric.label.is_none() {
                     let counter = recorder.register_counter(&metric.key(None), &METADATA);
                     counter.increment(0);

@@ -9,7 +9,7 @@ const MODULES: &[&str] = &[
     "canary", "node", "config", "media", "webhook",
 ];
 
-/// The allowed units at the end of a name, before `_total`.
+/// Allowed unit suffixes of a name, before `_total`.
 const UNITS: &[&str] = &[
     "seconds",
     "bytes",
@@ -63,7 +63,7 @@ const UNITS: &[&str] = &[
     "role",
 ];
 
-/// Every name follows the rule, has a description and is unique.
+/// Every metric has a unique name that follows the convention, and a description.
 #[test]
 fn names_follow_convention() {
     let mut names: Vec<&str> = ALL.iter().map(|(_, metric)| metric.name).collect();
@@ -81,7 +81,7 @@ fn names_follow_convention() {
         assert_eq!(
             rest.is_some(),
             *kind == "Counter",
-            "{name}: counters end in _total"
+            "{name}: counters, and only counters, must end in _total"
         );
         let parts: Vec<&str> = rest.unwrap_or(name).split('_').collect();
         assert_eq!(parts[0], "roost", "{name}");
@@ -94,17 +94,17 @@ fn names_follow_convention() {
         assert_eq!(
             !buckets.is_empty(),
             *kind == "Histogram",
-            "{name}: histograms have buckets"
+            "{name}: histograms, and only histograms, must have buckets"
         );
         assert!(buckets.is_sorted(), "{name}");
     }
     names.sort_unstable();
     let count = names.len();
     names.dedup();
-    assert_eq!(names.len(), count, "a name stands twice");
+    assert_eq!(names.len(), count, "duplicate metric name");
 }
 
-/// Units agree with names.
+/// A metric's declared unit matches the suffix of its name.
 #[test]
 fn units_match_name_suffixes() {
     for (_, Definition { name, unit, .. }) in ALL {

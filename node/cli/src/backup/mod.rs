@@ -22,10 +22,10 @@ pub(crate) use self::restore::{Args as RestoreArgs, run as restore};
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
-/// Time between two progress lines on a terminal, and in a log.
+/// Interval between progress lines: on a terminal, and in a log.
 const PROGRESS_INTERVALS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
 
-/// A cluster whose newest backup is younger than this may still be running.
+/// A cluster whose latest backup is more recent than this may still be running.
 const STOPPED_AFTER: Duration = Duration::from_secs(2 * 86_400);
 
 #[derive(Debug, clap::Args)]
@@ -43,27 +43,27 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Create a repository for backups. No other command creates one.
+    /// Create a backup repository. No other command creates one.
     Init(RepositoryArgs),
     /// List the backups in a repository with their clusters, oldest first.
     List(RepositoryArgs),
-    /// Read the newest backup of each cluster completely, and report damaged or missing parts.
+    /// Read each cluster's latest backup in full and report corrupt or missing data.
     Verify(Selection),
-    /// Delete expired backups, the remains of failed runs, and files that no backup needs.
+    /// Delete expired backups, leftovers from failed runs, and unreferenced files.
     Prune(PruneArgs),
 }
 
 #[derive(Debug, clap::Args)]
 struct RepositoryArgs {
-    /// A directory, or a URL like s3://bucket/path. S3 credentials are read from AWS_ACCESS_KEY_ID
-    /// and the other AWS variables.
+    /// A directory, or a URL such as s3://bucket/path. S3 credentials are read from
+    /// AWS_ACCESS_KEY_ID and the other AWS environment variables.
     #[arg(value_name = "REPOSITORY")]
     location: String,
-    /// File with the key that encrypts the backups; `roost token` prints a new one. Keep a copy
-    /// elsewhere: no backup can be read without it.
+    /// File containing the backup encryption key; generate one with `roost token`. Keep a copy
+    /// elsewhere: backups cannot be read without it.
     #[arg(long, value_name = "FILE")]
     key_file: PathBuf,
-    /// Print the result as one JSON object.
+    /// Print the result as a single JSON object.
     #[arg(long)]
     json: bool,
 }
@@ -72,23 +72,24 @@ struct RepositoryArgs {
 struct Selection {
     #[command(flatten)]
     repository: RepositoryArgs,
-    /// The name or the number of a backup, as in `roost backup list` [default: the newest].
+    /// Backup name or number, as shown by `roost backup list` [default: the latest].
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
-    /// Consider only the backups of this cluster.
+    /// Only consider backups of this cluster.
     #[arg(long, value_name = "ID")]
     cluster: Option<String>,
 }
 
-/// A backup stays if any of these options keeps it. Without them, all stay.
+/// A backup is retained if any of these options selects it. If none is given, all backups are
+/// retained.
 #[derive(Debug, clap::Args)]
 #[group(id = "retention")]
 struct RetentionArgs {
-    /// Keep the cluster's last backup of each of the last N days (UTC) that have one, and delete
-    /// the backups that no --keep option keeps.
+    /// Keep the cluster's latest backup for each of the last N days (UTC) that have one. Backups
+    /// not selected by any --keep option are deleted.
     #[arg(long, value_name = "N", value_parser = positive_count_parser())]
     keep_daily: Option<u16>,
-    /// Keep the cluster's last backup of each of the last N weeks that have one.
+    /// Keep the cluster's latest backup for each of the last N weeks that have one.
     #[arg(long, value_name = "N", value_parser = positive_count_parser())]
     keep_weekly: Option<u16>,
     /// Keep the cluster's last N backups.
@@ -105,15 +106,15 @@ struct PruneArgs {
     /// Apply the --keep options only to this cluster [default: to each cluster separately].
     #[arg(long, value_name = "ID")]
     cluster: Option<String>,
-    /// Delete all backups of this cluster, including its newest. Another cluster must have a newer,
+    /// Delete all backups of this cluster, including the latest. Another cluster must have a newer,
     /// intact backup.
     #[arg(long, value_name = "ID", conflicts_with_all = ["retention", "cluster"])]
     delete_cluster: Option<String>,
-    /// Allow --delete-cluster although that cluster has made a backup in the last two days, and may
-    /// still be running.
+    /// Allow --delete-cluster even if that cluster was backed up in the last two days and may still
+    /// be running.
     #[arg(long, requires = "delete_cluster")]
     force: bool,
-    /// Print what would be deleted, and delete nothing.
+    /// Show what would be deleted without deleting anything.
     #[arg(long)]
     dry_run: bool,
 }
@@ -126,7 +127,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         (Some(Action::Prune(prune)), _) => self::prune(&prune).await,
         (None, Some(repository)) => write(&repository, &args.retention, &args.admin, server).await,
         (None, None) => Err(Failure::usage(
-            "name a repository and --key-file; see --help",
+            "a repository and --key-file are required; see --help",
         )),
     }
 }
@@ -136,8 +137,11 @@ impl RepositoryArgs {
         let file = self.key_file.display();
         let text = fs::read_to_string(&self.key_file);
         let text = text.map_err(|error| Failure::usage(format!("cannot read {file}: {error}")))?;
-        let invalid_key =
-            || Failure::usage(format!("{file} holds no key; `roost token` prints one"));
+        let invalid_key = || {
+            Failure::usage(format!(
+                "{file} does not contain a valid key; generate one with `roost token`"
+            ))
+        };
         Key::parse(&text).ok_or_else(invalid_key)
     }
 
@@ -169,7 +173,7 @@ async fn init(args: &RepositoryArgs) -> Result<Exit, Failure> {
         .map_err(to_failure)?;
     let mut output = Output::new(args.json);
     output.print_line(format!(
-        "created the repository {}. Keep a copy of the key away from the cluster",
+        "created repository {}. Keep a copy of the key outside the cluster",
         args.location
     ))?;
     output.set("repository", args.location.as_str());
@@ -200,8 +204,8 @@ async fn write(
         if written.newly_missing > 0 {
             return Ok(false);
         }
-        // This comes first, so that a prune that fails does not also raise the alert for old
-        // backups.
+        // Record the backup before pruning, so that a failed prune does not also trigger the
+        // stale-backup alert.
         admin.finish_backup(contents.time_ms).await?;
         let plan = Plan::new(&repository, Scope::ReplacedBy(retention.policy(), name)).await?;
         plan.execute(&repository, lock).await?;
@@ -212,7 +216,7 @@ async fn write(
         Ok(true) => Ok(()),
         Ok(false) => Err(Failure::new(
             Exit::Unavailable,
-            "the backup lacks files that the cluster cannot read; the next one tries them again",
+            "the backup is missing files that the cluster cannot read; the next backup will retry them",
         )),
         Err(error) => Err(to_failure(error)),
     };
@@ -247,14 +251,13 @@ async fn prune(args: &PruneArgs) -> Result<Exit, Failure> {
     output.finish(Ok(()))
 }
 
-/// Guards against taking a rehearsal for the successor of the real cluster.
+/// Guards against mistaking a restore drill for the production cluster's successor.
 async fn ensure_cluster_stopped(repository: &Repository, cluster: &str) -> anyhow::Result<()> {
     let now = Duration::from_millis(system_wall_clock()());
     for newest in repository.select(None, Some(cluster)).await? {
         anyhow::ensure!(
             Duration::from_secs(newest.time_s) + STOPPED_AFTER < now,
-            "nothing is deleted: that cluster has made the backup {newest}, and may still be \
-             running. Compare its id with `roost status`; if it has stopped for good, add --force"
+            "nothing was deleted: that cluster wrote backup {newest} and may still be running. Compare its id with `roost status`; if it is permanently stopped, add --force"
         );
     }
     Ok(())
@@ -319,7 +322,7 @@ async fn verify(args: &Selection) -> Result<Exit, Failure> {
             .try_for_each(|error| output.print_line(error.clone()))?;
         if !errors.is_empty() {
             let consequence = if states.is_empty() {
-                "can be restored only without these files; the next backup copies them again"
+                "can only be restored without these files; the next backup will copy them again"
             } else {
                 "cannot be restored"
             };
@@ -335,11 +338,11 @@ async fn verify(args: &Selection) -> Result<Exit, Failure> {
     output.finish(result)
 }
 
-/// Runs `work`, and meanwhile reports the repository's progress on standard error.
+/// Runs `work` while reporting the repository's progress on standard error.
 async fn with_progress<T>(repository: &Repository, work: impl Future<Output = T>) -> T {
     let interval = PROGRESS_INTERVALS[usize::from(!stderr().is_terminal())];
     let progress = Arc::clone(&repository.progress);
-    // A task of its own, because a restore blocks its thread while it writes.
+    // Report from a separate task, because a restore blocks its thread while writing.
     let report = tokio::spawn(async move {
         loop {
             tokio::time::sleep(interval).await;

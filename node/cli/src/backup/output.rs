@@ -1,4 +1,4 @@
-//! The results of the backup commands, as lines for people or as one JSON object.
+//! Output of the backup commands, as human-readable lines or a single JSON object.
 
 use std::io::{self, Write as _, stdout};
 use std::time::Instant;
@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use crate::exit_code::{Exit, Failure};
 use crate::output::format_time;
 
-/// Prints lines at once, or collects the fields of the JSON object.
+/// Prints lines immediately, or collects the fields of the JSON object.
 pub(super) struct Output {
     /// `None` without `--json`.
     object: Option<Map<String, Value>>,
@@ -36,7 +36,7 @@ impl Output {
         }
     }
 
-    /// Reports a prune. Without `lists_kept`, prints only what is deleted or damaged.
+    /// Reports a prune. Unless `list_kept` is set, prints only deleted and corrupt backups.
     pub(super) fn report_prune(
         &mut self,
         plan: &Plan,
@@ -53,7 +53,7 @@ impl Output {
             let (action, line) = match verdict {
                 Verdict::Keep => ("keep", format!("{keep} {name}")),
                 Verdict::KeepCorrupt => {
-                    ("keep-damaged", format!("{keep} {name}, which is DAMAGED"))
+                    ("keep-damaged", format!("{keep} {name}, which is CORRUPT"))
                 }
                 Verdict::Delete => ("delete", format!("{delete} {name}")),
                 Verdict::DeleteIncomplete => (
@@ -69,7 +69,7 @@ impl Output {
         if list_kept || plan.bytes > 0 {
             let size = megabytes(plan.bytes);
             self.print_line(format!(
-                "{delete} {size:.1} MB in all, with {} unused files",
+                "{delete} {size:.1} MB in total, including {} unreferenced files",
                 plan.files
             ))?;
         }
@@ -78,7 +78,7 @@ impl Output {
         Ok(())
     }
 
-    /// Prints the JSON object, with the field `error` if the command fails.
+    /// Prints the JSON object, with an `error` field if the command failed.
     pub(super) fn finish(mut self, result: Result<(), Failure>) -> Result<Exit, Failure> {
         if let Err(failure) = &result {
             self.set("error", failure.to_string());
@@ -106,7 +106,7 @@ pub(super) fn backup_json(name: &Name, contents: &BackupManifest) -> Value {
 
 pub(super) fn summary(contents: &BackupManifest) -> String {
     let text = format!(
-        "cluster {}, {} shards with {:.1} MB, {} files with {:.1} MB",
+        "cluster {}, {} shards ({:.1} MB), {} files ({:.1} MB)",
         contents.cluster_id,
         contents.shard_bytes.len(),
         megabytes(contents.shard_bytes.iter().sum()),
@@ -124,7 +124,7 @@ pub(super) fn format_throughput(bytes: u64, started: Instant) -> String {
     format!("{size:.1} MB in {seconds:.1} s, {:.1} MB/s", size / seconds)
 }
 
-/// Returns the sizes of the files in this state.
+/// Returns the sizes of the files in the given state.
 fn file_sizes(contents: &BackupManifest, copy: FileCopy) -> impl Iterator<Item = u64> {
     let files = contents.files.iter();
     files

@@ -21,12 +21,12 @@ use crate::output::format_time;
 pub(crate) struct Args {
     #[command(flatten)]
     selection: Selection,
-    /// Reapply the changes of accounts that this file records and the backup lacks. Pass admin.log
-    /// of every node, and files with lines like
+    /// Reapply the account changes in this file that the backup does not include. Pass each node's
+    /// admin.log, or files with lines such as
     /// {"command":"remove-device","account":"+49...","name":"phone"}. May be repeated.
     #[arg(long, value_name = "FILE")]
     replay: Vec<PathBuf>,
-    /// Restore everything else if files of users are damaged or missing in the backup.
+    /// Restore everything else even if user files in the backup are corrupt or missing.
     #[arg(long)]
     without_lost_files: bool,
     #[command(flatten)]
@@ -45,7 +45,7 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     let repository = args.selection.repository.open().await?;
     let name = select_backup(&repository, &args.selection).await?;
     let backup = Backup::open(&repository, name).await;
-    let backup = backup.context("nothing is restored; choose an older backup with --backup");
+    let backup = backup.context("nothing was restored; choose an older backup with --backup");
     let mut backup = backup.map_err(to_failure)?;
     let restore = node::restore(&config, &mut backup, &mut replay, args.without_lost_files);
     let restored = with_progress(&repository, restore)
@@ -72,10 +72,7 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         ", unless replayed"
     };
     output.print_line(format!(
-        "All changes since {} are undone{replay_hint}: removed devices, erased accounts and revoked \
-         tokens are back, and blocks and new accounts are gone.\n\
-         Next: make sure that no node of the old cluster runs. Start this node with the same \
-         settings, and then the others with empty data directories. The new admin token is in {}.",
+        "All changes since {} have been rolled back{replay_hint}: removed devices, erased accounts and revoked tokens are back, and later blocks and accounts are gone.\nNext: make sure that no node of the old cluster is running. Start this node with the same settings, then start the others with empty data directories. The new admin token is in {}.",
         format_time(contents.time_ms),
         config.data_dir.display(),
     ))?;
@@ -94,13 +91,14 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         .count();
     if unresolved > 0 {
         eprintln!(
-            "warning: {unresolved} lines were NOT or only PARTLY replayed; check them before clients connect"
+            "warning: {unresolved} lines were NOT replayed or only PARTLY replayed; review them before clients connect"
         );
     }
     output.finish(Ok(()))
 }
 
-/// Never chooses between clusters: the newest backup may be that of a rehearsal.
+/// Selects the backup to restore. Never picks between clusters, because the latest backup may come
+/// from a restore drill.
 async fn select_backup(repository: &Repository, selection: &Selection) -> Result<Name, Failure> {
     let names = repository
         .select(selection.backup.as_deref(), selection.cluster.as_deref())
@@ -108,16 +106,16 @@ async fn select_backup(repository: &Repository, selection: &Selection) -> Result
     match &names.map_err(to_failure)?[..] {
         [name] => Ok(name.clone()),
         names => {
-            let describe = |name: &Name| format!("{} (newest backup: {name})", name.cluster);
+            let describe = |name: &Name| format!("{} (latest backup: {name})", name.cluster);
             Err(Failure::usage(format!(
-                "this repository has backups of several clusters; choose one with --cluster: {}",
+                "the repository contains backups of several clusters; choose one with --cluster: {}",
                 names.iter().map(describe).collect::<Vec<_>>().join(", ")
             )))
         }
     }
 }
 
-/// Accounts for every line: one by one if it needs attention, otherwise as ranges of numbers.
+/// Reports on every replayed line: individually if it needs attention, otherwise in line ranges.
 fn replay_report(entries: &[Entry]) -> Vec<String> {
     let mut ranges: BTreeMap<(&str, Verdict), Vec<(usize, usize)>> = BTreeMap::new();
     let mut attention = Vec::new();

@@ -1,7 +1,9 @@
-//! The bytes of the files that users send: `media/SHARD/ID` in the data directory, apart from the store for messages.
+//! Storage for the contents of user files, at `media/SHARD/ID` in the data directory and separate
+//! from the message store.
 //!
-//! An upload grows as `ID.part`. When it is whole, the checksums of its blocks and its size are added, and it gets its name. A copy
-//! with a wrong checksum is never served: it becomes `ID.bad`, until another one is there.
+//! An upload is written to `ID.part`. Once it is complete, its block checksums and size are
+//! appended and it is renamed to `ID`. A copy with a checksum mismatch is never served: it is
+//! renamed to `ID.bad` and kept until it is replaced.
 
 mod requests;
 
@@ -18,27 +20,28 @@ pub use requests::handle_request;
 use ring::digest::{Context, SHA256};
 use roost_base::types::ShardId;
 
-/// A file is read in blocks of this size. Each has a checksum.
+/// Size of the blocks in which files are read and checksummed.
 pub const BLOCK_BYTES: usize = 256 << 10;
 
-/// An upload is synced whenever it has grown by this, one upload at a time: the syncs of messages wait until the disk has written this.
+/// Number of bytes between syncs of an upload. Only one upload syncs at a time, because message
+/// syncs have to wait until the disk has written this data.
 const SYNC_BYTES: u64 = 1 << 20;
 
-/// Digits of an id.
+/// Number of hex digits in an id.
 const ID_DIGITS: usize = 32;
 
-/// The id of a file: a random number, in hexadecimal digits.
+/// A file id: a random number, formatted as hex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlobId(u128);
 
 impl BlobId {
-    /// Draws the id of a new file: a random number that cannot be guessed.
+    /// Generates an unguessable random id.
     #[must_use]
     pub fn generate() -> Self {
         Self(rand::random())
     }
 
-    /// Reads an id in the only form that it has.
+    /// Parses an id, accepting only the canonical form.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let id = u128::from_str_radix(text, 16).ok().map(Self)?;
@@ -52,39 +55,39 @@ impl std::fmt::Display for BlobId {
     }
 }
 
-/// What the directory has of a file.
+/// The state of a file on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlobStat {
-    /// Bytes of the content, from the beginning.
+    /// Number of content bytes stored, counted from the start.
     pub bytes: u64,
-    /// All of them are on the disk.
+    /// Whether the whole file is on disk.
     pub is_complete: bool,
 }
 
-/// A file that [`Blobs::list`] has found.
+/// A file returned by [`Blobs::list`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobEntry {
-    /// The shard of its owner.
+    /// The owner's shard.
     pub shard: ShardId,
-    /// Its id.
+    /// The file's id.
     pub id: BlobId,
-    /// The time since the last change.
+    /// Time since the last modification.
     pub age: Duration,
 }
 
-/// The files of one node. All calls block.
+/// The file store of one node. All methods block.
 #[derive(Debug)]
 pub struct Blobs {
     directory: PathBuf,
-    /// Files that a call changes now.
+    /// Files that are currently being modified.
     busy: Mutex<BTreeSet<(ShardId, BlobId)>>,
     /// Held while a file is synced.
     syncing: Mutex<()>,
-    /// Whether there are files, as of the last count.
+    /// Whether any files existed at the last refresh.
     has_files: AtomicBool,
 }
 
-/// A file that nobody else changes meanwhile.
+/// Guard for exclusive write access to a file.
 struct Claim<'b>(&'b Blobs, (ShardId, BlobId));
 
 impl Drop for Claim<'_> {
@@ -94,7 +97,7 @@ impl Drop for Claim<'_> {
 }
 
 impl Blobs {
-    /// The files in this directory, which the first upload creates.
+    /// Creates a file store in `directory`. The first upload creates the directory.
     #[must_use]
     pub fn new(directory: PathBuf) -> Self {
         Self {
@@ -105,7 +108,8 @@ impl Blobs {
         }
     }
 
-    /// A call that was given up goes on in its thread, and the next one must not disturb it.
+    /// Claims a file. A canceled call keeps running in its thread, and the next call must not
+    /// interfere with it.
     fn claim(&self, shard: ShardId, id: BlobId) -> io::Result<Claim<'_>> {
         if self.busy.lock().insert((shard, id)) {
             Ok(Claim(self, (shard, id)))
@@ -119,10 +123,11 @@ impl Blobs {
         directory.join(format!("{id}{suffix}"))
     }
 
-    /// Cuts off what unfinished uploads may have lost when the process ended. Call it once, before the first write.
+    /// Truncates partial uploads to their last sync, because later data may have been lost when the
+    /// process stopped. Call this once, before the first write.
     ///
     /// # Errors
-    /// When a file cannot be read or changed.
+    /// Fails if a file cannot be read or truncated.
     pub fn recover(&self) -> io::Result<()> {
         for entry in self.list()? {
             match OpenOptions::new()
@@ -140,10 +145,10 @@ impl Blobs {
         self.refresh_has_files()
     }
 
-    /// What is stored of a file.
+    /// Returns the stored size of a file and whether it is complete.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub fn stat(&self, shard: ShardId, id: BlobId) -> io::Result<BlobStat> {
         let path = self.path(shard, id, "");
         if let Some(complete) = if_exists(File::open(&path))? {
@@ -167,10 +172,11 @@ impl Blobs {
         })
     }
 
-    /// Adds bytes at this offset. Returns how many bytes are there afterwards: fewer than `offset` if some are missing before it.
+    /// Writes bytes at `offset`. Returns the number of bytes stored afterward, which is less than
+    /// `offset` if earlier bytes are missing.
     ///
     /// # Errors
-    /// When the disk is full or fails.
+    /// Fails if the disk is full or faulty.
     pub fn write(&self, shard: ShardId, id: BlobId, offset: u64, bytes: &[u8]) -> io::Result<u64> {
         let _claim = self.claim(shard, id)?;
         self.has_files.store(true, Ordering::Relaxed);
@@ -197,10 +203,11 @@ impl Blobs {
         Ok(end.max(before.bytes))
     }
 
-    /// Ends an upload of this size. Returns the SHA-256 of the content, which is then on the disk. May be repeated.
+    /// Completes an upload of `size` bytes and makes it durable. Returns the SHA-256 of the
+    /// content. Idempotent.
     ///
     /// # Errors
-    /// `InvalidData` if bytes are missing. When the disk is full or fails.
+    /// `InvalidData` if bytes are missing. Also fails if the disk is full or faulty.
     pub fn seal(&self, shard: ShardId, id: BlobId, size: u64) -> io::Result<Vec<u8>> {
         let _claim = self.claim(shard, id)?;
         let (complete, part) = (self.path(shard, id, ""), self.path(shard, id, ".part"));
@@ -245,10 +252,11 @@ impl Blobs {
         Ok(digest.finish().as_ref().to_vec())
     }
 
-    /// Reads a block of a whole file. It is empty behind the end.
+    /// Reads one block of a complete file. Blocks past the end are empty.
     ///
     /// # Errors
-    /// `NotFound` if the file is not whole, `InvalidData` if it is damaged. When the disk fails.
+    /// `NotFound` if the file is incomplete, or `InvalidData` if it is corrupt. Also fails on a
+    /// disk error.
     pub fn read(&self, shard: ShardId, id: BlobId, number: u64) -> io::Result<Vec<u8>> {
         let path = self.path(shard, id, "");
         let file = File::open(&path)?;
@@ -264,16 +272,16 @@ impl Blobs {
             fs::rename(&path, self.path(shard, id, ".bad"))?;
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "a block has a wrong checksum",
+                "block checksum mismatch",
             ));
         }
         Ok(block)
     }
 
-    /// All files, also unfinished and damaged ones.
+    /// Lists all files, including partial and corrupt ones.
     ///
     /// # Errors
-    /// When a directory cannot be read.
+    /// Fails if a directory cannot be read.
     pub fn list(&self) -> io::Result<Vec<BlobEntry>> {
         let mut all = Vec::new();
         let Some(shards) = if_exists(fs::read_dir(&self.directory))? else {
@@ -289,7 +297,7 @@ impl Blobs {
                 let file = file?;
                 let name = file.file_name();
                 let id = name.to_str().and_then(|name| name.split('.').next());
-                // A file may be deleted meanwhile.
+                // The file may be deleted concurrently.
                 let modified = if_exists(file.metadata())?.map(|file| file.modified());
                 if let (Some(id), Some(modified)) = (id.and_then(BlobId::parse), modified) {
                     all.push(BlobEntry {
@@ -303,10 +311,10 @@ impl Blobs {
         Ok(all)
     }
 
-    /// Deletes everything that is stored of a file.
+    /// Deletes a file, including partial and corrupt copies.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub fn delete(&self, shard: ShardId, id: BlobId) -> io::Result<()> {
         let _claim = self.claim(shard, id)?;
         for suffix in ["", ".part", ".bad"] {
@@ -315,24 +323,25 @@ impl Blobs {
         Ok(())
     }
 
-    /// Notes whether there are any files.
+    /// Refreshes [`Blobs::has_files`].
     ///
     /// # Errors
-    /// As [`Blobs::list`].
+    /// Fails if a directory cannot be read.
     pub fn refresh_has_files(&self) -> io::Result<()> {
         let has_files = !self.list()?.is_empty();
         self.has_files.store(has_files, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Whether there were files at the last count, or have come since.
+    /// Whether any files existed at the last refresh or have been written since.
     #[must_use]
     pub fn has_files(&self) -> bool {
         self.has_files.load(Ordering::Relaxed)
     }
 }
 
-/// The size of a whole file's content, which is its last number. `InvalidData` if the file has another length than that means.
+/// Returns a complete file's content size, which is stored in its last 8 bytes. Fails with
+/// `InvalidData` if the file's length is inconsistent with it.
 fn content_bytes(file: &File) -> io::Result<u64> {
     let (mut size, length) = ([0; 8], file.metadata()?.len());
     file.read_exact_at(
@@ -396,7 +405,7 @@ mod tests {
         assert_eq!(blobs.write(SHARD, id, 0, &content[..100]).unwrap(), 100);
         let size = content.len() as u64;
         assert!(blobs.seal(SHARD, id, size).is_err(), "bytes are missing");
-        // A repeated write, as after a lost answer.
+        // Retry a write, as after a lost response.
         assert_eq!(blobs.write(SHARD, id, 50, &content[50..]).unwrap(), size);
         let digest = ring::digest::digest(&SHA256, &content);
         for _ in 0..2 {
@@ -423,14 +432,15 @@ mod tests {
         file.unwrap().write_all_at(b"!", 500).unwrap();
         assert!(blobs.read(SHARD, id, 0).is_err());
         assert!(!blobs.stat(SHARD, id).unwrap().is_complete);
-        // A new copy takes its place.
+        // A new copy replaces it.
         blobs.write(SHARD, id, 0, &content).unwrap();
         blobs.seal(SHARD, id, 1000).unwrap();
         assert_eq!(blobs.read(SHARD, id, 0).unwrap(), content);
         assert_eq!(blobs.list().unwrap().len(), 1);
     }
 
-    /// What was written since the last sync may be lost with the power, and must not count as stored.
+    /// Data written since the last sync may be lost in a power failure, so it must not count as
+    /// stored.
     #[test]
     fn partial_upload_resumes_from_last_sync() {
         let (_directory, blobs) = blobs();

@@ -1,4 +1,4 @@
-//! Does what other nodes, and this one, ask for with the files on this node's disk.
+//! Handles local and remote requests for the files on this node's disk.
 
 use std::io;
 use std::sync::Arc;
@@ -10,14 +10,16 @@ use tokio::sync::Semaphore;
 
 use super::{BlobId, Blobs};
 
-/// Changes of files at the same time. They wait for the disk in threads that reads need, too.
+/// Maximum number of concurrent file writes. They block on the disk in threads that reads also
+/// need.
 const CONCURRENT_WRITES_MAX: usize = 64;
 static WRITE_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_WRITES_MAX);
 
-/// Answers a request about one file. The answer is empty if this node does not have the file, because another node may have it.
+/// Handles a request for one file. The response is empty if this node does not have the file,
+/// because another node may have it.
 ///
 /// # Errors
-/// I/O errors, and requests that are damaged or malformed.
+/// Fails on I/O errors and on corrupt or malformed requests.
 pub async fn handle_request(
     blobs: &Arc<Blobs>,
     request: MediaRequest,
@@ -28,7 +30,8 @@ pub async fn handle_request(
     };
     let blobs = Arc::clone(blobs);
     let work = move || {
-        // The thread continues after its caller has given up, and needs the permit until it ends.
+        // The thread keeps running if the caller is canceled, so it must hold the permit until it
+        // finishes.
         let _permit = permit;
         perform(&blobs, request)
     };
@@ -40,11 +43,11 @@ pub async fn handle_request(
 
 fn perform(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResponse> {
     let invalid = |reason| io::Error::new(io::ErrorKind::InvalidInput, reason);
-    let id = BlobId::parse(&request.id).ok_or_else(|| invalid("not the id of a file"))?;
+    let id = BlobId::parse(&request.id).ok_or_else(|| invalid("invalid file id"))?;
     let shard = ShardId(request.shard);
-    match request.step.ok_or_else(|| invalid("an unknown step"))? {
+    match request.step.ok_or_else(|| invalid("unknown step"))? {
         Step::Write(write) if crc32c::crc32c(&write.bytes) != write.checksum => {
-            Err(invalid("bytes were damaged on their way"))
+            Err(invalid("data was corrupted in transit"))
         }
         Step::Write(write) => Ok(MediaResponse {
             stored: blobs.write(shard, id, write.offset, &write.bytes)?,

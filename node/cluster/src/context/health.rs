@@ -1,4 +1,4 @@
-//! The node's state as a whole, for probes, other nodes and the operator.
+//! Overall node health, for probes, peers and the operator.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -7,20 +7,20 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// What the parts of a node report about the node as a whole.
+/// Node-wide health, as reported by the node's components.
 #[derive(Default)]
 pub struct Health {
     disk_low: AtomicBool,
     file_space_low: AtomicBool,
     sessions: AtomicU64,
-    /// When a task of the node last ran.
+    /// Time at which the node's tasks last ran.
     last_progress: Mutex<Option<Instant>>,
     phase: Mutex<Phase>,
     /// Notified when the phase changes.
     changed: Notify,
-    /// Warnings by subject. The component that watches the subject sets and clears the warning.
+    /// Warnings by subject. The component that monitors a subject sets and clears its warning.
     warnings_by_subject: Mutex<BTreeMap<&'static str, String>>,
-    /// Progress of the node's rebuild, during a rebuild.
+    /// Progress of the rebuild, if one is in progress.
     rebuild: Mutex<Option<String>>,
 }
 
@@ -37,40 +37,41 @@ impl Default for Phase {
 }
 
 impl Health {
-    /// Notes that the node's tasks run. Call it more often than every [`SYNC_STUCK`](roost_base::failure_detector::SYNC_STUCK).
+    /// Records that the node's tasks are running. Must be called at intervals shorter than
+    /// [`SYNC_STUCK_TIMEOUT`](roost_base::failure_detector::SYNC_STUCK_TIMEOUT).
     pub fn record_progress(&self) {
         *self.last_progress.lock() = Some(Instant::now());
     }
 
-    /// When the node's tasks last ran. `None` if that was never noted.
+    /// Returns the time at which the node's tasks last ran, or `None` if it was never recorded.
     #[must_use]
     pub fn last_progress(&self) -> Option<Instant> {
         *self.last_progress.lock()
     }
 
-    /// Whether the disk is below its reserve.
+    /// Whether free disk space is below the reserve.
     #[must_use]
     pub fn disk_low(&self) -> bool {
         self.disk_low.load(Ordering::Relaxed)
     }
 
-    /// Sets whether the disk is below its reserve. Returns true if that has changed.
+    /// Sets whether free disk space is below the reserve. Returns true if the value changed.
     pub fn set_disk_low(&self, low: bool) -> bool {
         low != self.disk_low.swap(low, Ordering::Relaxed)
     }
 
-    /// Whether the disk has no room for files of users. They must leave room for messages.
+    /// Whether the disk has too little space for user files, which must leave space for messages.
     #[must_use]
     pub fn file_space_low(&self) -> bool {
         self.file_space_low.load(Ordering::Relaxed)
     }
 
-    /// Sets whether the disk has no room for files of users.
+    /// Sets whether the disk has too little space for user files.
     pub fn set_file_space_low(&self, low: bool) {
         self.file_space_low.store(low, Ordering::Relaxed);
     }
 
-    /// The sessions of clients on this node, about a second ago.
+    /// Returns the number of client sessions on this node, as of about a second ago.
     #[must_use]
     pub fn sessions(&self) -> u64 {
         self.sessions.load(Ordering::Relaxed)
@@ -81,7 +82,7 @@ impl Health {
         self.sessions.store(count, Ordering::Relaxed);
     }
 
-    /// Sets the warning about a subject, or clears it.
+    /// Sets or clears the warning for a subject.
     pub fn set_warning(&self, subject: &'static str, warning: Option<String>) {
         let mut by_subject = self.warnings_by_subject.lock();
         match warning {
@@ -90,23 +91,23 @@ impl Health {
         }
     }
 
-    /// Sets the progress of a rebuild. Until its replicas are replaced, the node is not ready, so that no other node is
-    /// stopped meanwhile.
+    /// Sets the progress of a rebuild. The node is not ready until its replicas are replaced, so
+    /// that no other node is stopped in the meantime.
     pub fn set_rebuild_progress(&self, progress: Option<String>) {
         *self.rebuild.lock() = progress;
     }
 
-    /// Sets what a node waits for that has not joined its cluster.
+    /// Records why the node has not joined its cluster yet.
     pub fn set_waiting(&self, reason: String) {
         self.set_phase(Phase::Waiting(reason));
     }
 
-    /// The node belongs to its cluster. It is ready as soon as its replicas are.
+    /// Records that the node has joined its cluster. It is ready as soon as its replicas are.
     pub fn set_joined(&self) {
         self.set_phase(Phase::Joined);
     }
 
-    /// The node drains and is no longer ready.
+    /// Records that the node is draining and no longer ready.
     pub fn set_stopping(&self) {
         self.set_phase(Phase::Stopping);
     }
@@ -116,7 +117,7 @@ impl Health {
         self.changed.notify_one();
     }
 
-    /// Returns when the phase changes. Only for one listener.
+    /// Waits for the phase to change. Supports only one waiter.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -127,10 +128,11 @@ impl Health {
         matches!(*self.phase.lock(), Phase::Stopping)
     }
 
-    /// Checks that the node has joined its cluster, is not stopping, and is not rebuilding. Its replicas may still lag.
+    /// Checks that the node has joined its cluster and is neither stopping nor rebuilding. Its
+    /// replicas may still lag.
     ///
     /// # Errors
-    /// What the node waits for, as a text for the operator.
+    /// Returns a message for the operator that explains why the node is not ready.
     pub fn readiness(&self) -> Result<(), String> {
         match &*self.phase.lock() {
             Phase::Waiting(reason) => Err(reason.clone()),
@@ -139,10 +141,10 @@ impl Health {
         }
     }
 
-    /// Warnings for the operator.
+    /// Returns warnings for the operator.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let disk = "the disk is below its reserve of bytes or inodes: new messages are rejected";
+        let disk = "free disk space or inodes are below the reserve; new messages are rejected";
         let disk = self.disk_low().then(|| disk.to_owned());
         let (by_subject, rebuild) = (self.warnings_by_subject.lock(), self.rebuild.lock());
         let warnings = disk.iter().chain(by_subject.values()).chain(&*rebuild);

@@ -1,4 +1,4 @@
-//! Nodes that ask to join the cluster.
+//! Requests from nodes to join the cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,15 +8,15 @@ use roost_base::types::NodeId;
 use roost_proto::storage::NodeRecord;
 use tokio::time::Instant;
 
-/// Maximum number of nodes that wait here. The others wait for their turn.
+/// Maximum number of pending join requests on a node. Further nodes must retry later.
 const JOIN_REQUESTS_MAX: usize = 64;
-/// A node that has not asked for this long no longer waits here.
+/// Time after which a join request expires unless it is repeated.
 const JOIN_REQUEST_TTL: Duration = Duration::from_secs(3);
-/// How often [`Newcomers::asks_again`] looks.
+/// Polling interval of [`JoinRequests::wait_for_retry`].
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The nodes that have introduced themselves to this node and are not of its cluster. Each asks again until the meta shard
-/// has admitted it.
+/// Requests from nodes that have contacted this node but are not in its cluster. Each node retries
+/// until the meta shard admits it.
 #[derive(Debug, Default)]
 pub struct JoinRequests(Mutex<BTreeMap<NodeId, PendingJoin>>);
 
@@ -24,7 +24,7 @@ pub struct JoinRequests(Mutex<BTreeMap<NodeId, PendingJoin>>);
 struct PendingJoin {
     record: NodeRecord,
     requested_at: Instant,
-    /// Why it was not admitted yet.
+    /// The reason why the node has not been admitted yet.
     rejection: Option<String>,
 }
 
@@ -35,13 +35,13 @@ impl PendingJoin {
 }
 
 impl JoinRequests {
-    /// Notes that a node asks to join. Returns what it waits for, as a text for its operator.
+    /// Records a join request. Returns a status message for the joining node's operator.
     pub fn submit(&self, node: NodeId, record: NodeRecord) -> String {
         let requested_at = Instant::now();
         let mut pending = self.0.lock();
         pending.retain(|_, join| join.is_active());
         if pending.len() >= JOIN_REQUESTS_MAX && !pending.contains_key(&node) {
-            return "many other nodes are joining; it is its turn later".to_owned();
+            return "too many nodes are joining; waiting for a free slot".to_owned();
         }
         let join = pending.entry(node).or_insert_with(|| PendingJoin {
             record: NodeRecord::default(),
@@ -50,10 +50,10 @@ impl JoinRequests {
         });
         (join.record, join.requested_at) = (record, requested_at);
         let rejection = join.rejection.clone();
-        rejection.unwrap_or_else(|| "the cluster is asked to admit it".to_owned())
+        rejection.unwrap_or_else(|| "waiting for the cluster to admit this node".to_owned())
     }
 
-    /// The nodes that wait.
+    /// Returns the nodes with pending requests.
     #[must_use]
     pub fn pending(&self) -> Vec<NodeRecord> {
         let pending = self.0.lock();
@@ -61,7 +61,8 @@ impl JoinRequests {
         pending.map(|join| join.record.clone()).collect()
     }
 
-    /// Waits until a node asks once more. Returns `false` if it no longer waits here: its host may run with the old disk again.
+    /// Waits until a node repeats its request. Returns `false` if the request is no longer pending,
+    /// in which case the host may be running with its old disk again.
     pub async fn wait_for_retry(&self, node: NodeId) -> bool {
         let since = Instant::now();
         loop {
@@ -74,7 +75,8 @@ impl JoinRequests {
         }
     }
 
-    /// Notes the answer for a node: `None` if it was admitted, otherwise the reason.
+    /// Records the result of a node's request: `None` if it was admitted, or else the reason for
+    /// the rejection.
     pub fn record_result(&self, node: NodeId, rejection: Option<String>) {
         let mut pending = self.0.lock();
         match rejection {
@@ -96,7 +98,8 @@ mod tests {
         NodeId::from_random([seed; 16])
     }
 
-    /// Regression: a node's old disk was back, and was given up for the request of an empty one that had ended a second before.
+    /// Regression test: a node's old disk had returned, but was written off because of a request
+    /// from an empty node that had stopped a second earlier.
     #[tokio::test(start_paused = true)]
     async fn earlier_request_does_not_prove_node_is_running() {
         let requests = JoinRequests::default();
@@ -114,7 +117,7 @@ mod tests {
     async fn request_is_pending_until_admitted_or_expired() {
         let requests = JoinRequests::default();
         let submit = |seed| requests.submit(node(seed), NodeRecord::default());
-        assert!(submit(1).contains("is asked"));
+        assert!(submit(1).contains("to admit this node"));
         requests.record_result(node(1), Some("its name is taken".to_owned()));
         assert_eq!(submit(1), "its name is taken");
         assert_eq!(requests.pending().len(), 1);
@@ -124,10 +127,10 @@ mod tests {
         for seed in 0..JOIN_REQUESTS_MAX as u8 {
             submit(seed);
         }
-        assert!(submit(200).contains("its turn later"));
+        assert!(submit(200).contains("a free slot"));
         tokio::time::advance(JOIN_REQUEST_TTL).await;
-        assert!(requests.pending().is_empty(), "they no longer ask");
-        assert!(submit(200).contains("is asked"));
+        assert!(requests.pending().is_empty(), "the requests have expired");
+        assert!(submit(200).contains("to admit this node"));
         assert_eq!(requests.pending().len(), 1);
     }
 }

@@ -1,7 +1,9 @@
-//! What all parts of one node share: its id, settings, store, clock and health, and the placement of shards.
+//! State shared by all components of a node: its id, settings, store, clock and health, and the
+//! shard placement.
 //!
-//! A [`NodeContext`] is built once, when the node opens its store, and passed as one `Arc`. It refers to no part that uses
-//! it. The links to the other nodes are not in it, because they need the cluster's id, which a new node learns later.
+//! A [`NodeContext`] is built once, when the node opens its store, and passed around as a single
+//! `Arc`. It holds no references to the components that use it. It excludes the peer connections,
+//! because they need the cluster id, which a new node learns only later.
 
 mod health;
 mod join_requests;
@@ -28,10 +30,11 @@ use crate::blobs::Blobs;
 use crate::peer::SyncCounts;
 use crate::syncer::Syncer;
 
-/// Returns the time of this node's wall clock, milliseconds since the Unix epoch. Tests pass a clock that they control.
+/// Returns this node's wall-clock time in milliseconds since the Unix epoch. Tests inject a clock
+/// that they control.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// The operating system's wall clock.
+/// Returns the operating system's wall clock.
 #[must_use]
 pub fn system_wall_clock() -> WallClock {
     Arc::new(|| {
@@ -43,26 +46,28 @@ pub fn system_wall_clock() -> WallClock {
     })
 }
 
-/// How long a node retries a client's request before the client gets the retryable `UNAVAILABLE`. Several elections fit into it.
+/// Time for which a node retries a client request before returning the retryable `UNAVAILABLE`. It
+/// is long enough for several elections.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What all parts of one node share.
+/// State shared by all components of a node.
 pub struct NodeContext {
-    /// This node.
+    /// This node's id.
     pub node_id: NodeId,
-    /// This node's record for the meta shard: its name, its addresses, the versions that it understands.
+    /// This node's record for the meta shard: its name, addresses and supported versions.
     pub record: NodeRecord,
-    /// The settings with which the node has started.
+    /// The settings that the node started with.
     pub config: Config,
-    /// The settings now. Only those in [`RELOADED`](roost_base::config::RELOADED) differ from `config`.
+    /// The current settings. Only those in
+    /// [`RELOADABLE_SETTINGS`](roost_base::config::RELOADABLE_SETTINGS) can differ from `config`.
     pub reloaded: watch::Sender<Arc<Config>>,
-    /// [`REQUEST_TIMEOUT`], except in the simulation, which has a shorter one.
+    /// [`REQUEST_TIMEOUT`], or a shorter timeout in the simulation.
     pub request_timeout: Duration,
     /// The node's store.
     pub store: Arc<dyn Store>,
-    /// The node's only syncer, for the same store.
+    /// The single syncer for `store`.
     pub syncer: Arc<Syncer>,
-    /// The files that users send.
+    /// Storage for user files.
     pub blobs: Arc<Blobs>,
     /// The sync counts of all nodes' stores.
     pub sync_counts: Arc<SyncCounts>,
@@ -70,32 +75,34 @@ pub struct NodeContext {
     pub wall_clock: WallClock,
     /// The health that this node reports.
     pub health: Health,
-    /// The nodes that ask this one to join the cluster.
+    /// Pending join requests that this node has received.
     pub join_requests: JoinRequests,
     /// The metrics of this process. `None` in tests, which may run several nodes in one process.
     pub metrics: Option<Exposition>,
-    /// Where shards live, by the newest state of the cluster that this node knows. Empty until the node has joined.
+    /// Shard placement according to the newest cluster state known to this node. Empty until the
+    /// node has joined.
     pub placements: watch::Sender<Arc<Placement>>,
-    /// Cancelled when the process has to end at once: its store has failed, or its data must not be served.
+    /// Canceled when the process must exit immediately, because its store failed or its data must
+    /// not be served.
     pub store_failed: CancellationToken,
-    /// Cancelled when all tasks of the node have to end.
+    /// Canceled when all of the node's tasks must stop.
     pub shutdown: CancellationToken,
 }
 
 impl NodeContext {
-    /// Where shards live now.
+    /// Returns the current shard placement.
     #[must_use]
     pub fn placement(&self) -> Arc<Placement> {
         Arc::clone(&self.placements.borrow())
     }
 
-    /// The settings now.
+    /// Returns the current settings.
     #[must_use]
     pub fn settings(&self) -> Arc<Config> {
         Arc::clone(&self.reloaded.borrow())
     }
 
-    /// Calls `apply` with the settings now, and whenever they have changed.
+    /// Calls `apply` with the current settings, and again whenever they change.
     pub fn watch_settings(&self, apply: impl Fn(&Config) + Send + 'static) {
         let mut reloaded = self.reloaded.subscribe();
         self.spawn(async move {
@@ -109,29 +116,31 @@ impl NodeContext {
         });
     }
 
-    /// Checks that this program can run in a cluster with this active feature level.
+    /// Checks that this binary can run in a cluster with the given active feature level.
     ///
     /// # Errors
-    /// The reason, for the operator.
+    /// Returns a message for the operator if the level is not supported.
     pub fn check_level(&self, active: u32) -> Result<(), String> {
         let (min, max) = (self.record.feature_level_min, self.record.feature_level);
         versions::check_active_level(active, min, max)
     }
 
-    /// Takes over a state of the cluster if it is newer than the known one, and stores it for the next start. Returns the
-    /// placement in this state; `None` if it is invalid, or too new for this program. In that case the node ends.
+    /// Adopts a cluster state if it is newer than the current one, and caches it for the next
+    /// start. Returns that state's placement, or `None` if it is invalid or too new for this
+    /// binary. A state that is too new also stops the node.
     pub fn update_placement(&self, cluster: &ClusterState) -> Option<Arc<Placement>> {
-        // Such a state is not stored, because this program has dropped the fields that it does not know.
+        // Do not cache this state, because decoding has dropped the fields that this binary does
+        // not know.
         if cluster.active_level > self.record.feature_level
             && let Err(reason) = self.check_level(cluster.active_level)
         {
-            tracing::error!(reason, "the node ends");
+            tracing::error!(reason, "stopping the node");
             self.store_failed.cancel();
             return None;
         }
         let received = Placement::from_state(cluster);
-        let received = received
-            .inspect_err(|error| tracing::error!(%error, "the cluster's placement is invalid"));
+        let received =
+            received.inspect_err(|error| tracing::error!(%error, "invalid cluster placement"));
         let received = Arc::new(received.ok()?);
         let replaced = self.placements.send_if_modified(|current| {
             let is_newer = received.epoch > current.epoch;
@@ -143,25 +152,25 @@ impl NodeContext {
         if replaced {
             let mut batch = Batch::default();
             batch.put_row(&Key::ClusterCache, cluster);
-            // Only a cache: without it the node asks again.
+            // This is only a cache: without it, the node queries the state again.
             if let Err(error) = self.store.write(batch) {
-                tracing::warn!(%error, "cannot store the cluster's placement");
+                tracing::warn!(%error, "failed to cache the cluster placement");
             }
         }
         Some(received)
     }
 
-    /// Checks that the process makes progress.
+    /// Checks that the process is making progress.
     ///
     /// # Errors
-    /// What is stuck, as a text for the operator.
+    /// Returns a message for the operator that describes what is stuck.
     pub fn liveness(&self) -> Result<(), String> {
         for (description, since) in [
             (
                 "a sync has been outstanding",
                 self.syncer.outstanding_since(),
             ),
-            ("all threads have waited", self.health.last_progress()),
+            ("all threads have been blocked", self.health.last_progress()),
         ] {
             let elapsed = since.map(|since| since.elapsed()).unwrap_or_default();
             if elapsed > SYNC_STUCK_TIMEOUT {
@@ -171,7 +180,7 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Warnings for the operator. Each begins with the node's name.
+    /// Returns warnings for the operator, each prefixed with the node's name.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let unencrypted = self.config.plaintext_listener();
@@ -184,7 +193,7 @@ impl NodeContext {
             .collect()
     }
 
-    /// Runs `work` in a task of its own until the node shuts down.
+    /// Spawns `work` as a task that is canceled when the node shuts down.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let shutdown = self.shutdown.clone();
         tokio::spawn(async move { shutdown.run_until_cancelled(work).await });

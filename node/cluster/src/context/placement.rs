@@ -1,5 +1,5 @@
-//! The nodes of the cluster and the shards that they hold, by the last known state of the meta shard. A new state
-//! replaces the whole value.
+//! The cluster's nodes and their shards, according to the last known state of the meta shard. Each
+//! new state replaces the whole value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,35 +8,37 @@ use roost_base::types::{InvalidId, NodeId, ReplicaId, ShardId};
 use roost_proto::storage::{ClusterState, Move, NodeRecord, NodeState, Recovery};
 use roost_proto::v1::RestoreInfo;
 
-/// The nodes of the cluster and the shards that they hold. The placement only says where to look first; the shard's own
+/// The cluster's nodes and their shards. The placement is only a routing hint; each shard's
 /// committed membership is authoritative.
 #[derive(Debug, Clone, Default)]
 pub struct Placement {
-    /// Rises with every change. 0 until the meta shard has recorded the founding plan.
+    /// Increases with every change. 0 until the meta shard has recorded the bootstrap plan.
     pub epoch: u64,
     /// The id of this cluster.
     pub cluster_id: String,
     /// Number of user shards.
     pub shards: u32,
-    /// The copies that each shard should have, once there are enough nodes.
+    /// Target number of replicas per shard, once there are enough nodes.
     pub replication_factor: u32,
     /// SHA-256 of the admin token.
     pub admin_token_hash: Vec<u8>,
-    /// The admin token, once it was changed.
+    /// The admin token, if it has been rotated.
     pub admin_token: Option<AdminToken>,
-    /// Computes PINs and keyed hashes.
+    /// The secret used to compute PINs and keyed hashes.
     pub secret: ClusterSecret,
-    /// No new move of a replica may start.
+    /// Whether starting new replica moves is paused.
     pub moves_paused: bool,
-    /// The shards that continued with one replica after the loss of their majority.
+    /// Shards that were recovered from a single replica after losing their majority.
     pub recoveries: Vec<Recovery>,
     /// The feature level whose formats the cluster uses.
     pub active_level: u32,
-    /// Since when all nodes understand a higher level, in the meta shard's time; 0 if one does not.
+    /// Time since which all nodes support a higher feature level, in meta shard time; 0 if any node
+    /// does not.
     pub upgraded_ms: u64,
-    /// When the newest complete backup was made, milliseconds since the Unix epoch; 0 if there is none.
+    /// Time of the latest complete backup, in milliseconds since the Unix epoch; 0 if there is
+    /// none.
     pub backup_ms: u64,
-    /// The newest restorations from a backup, the oldest first.
+    /// The most recent restores from a backup, oldest first.
     pub restores: Vec<RestoreInfo>,
     replicas: BTreeMap<ShardId, Vec<(ReplicaId, NodeId)>>,
     /// Shards whose replicas may have moved since this state was written.
@@ -48,10 +50,11 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Reads the placement from the meta shard's row.
+    /// Builds the placement from the meta shard's row.
     ///
     /// # Errors
-    /// [`Invalid::Node`]: the row holds an invalid node id, so another program wrote it.
+    /// [`InvalidId::Node`] if the row contains an invalid node id, which means that other software
+    /// wrote it.
     pub fn from_state(state: &ClusterState) -> Result<Self, InvalidId> {
         let outdated = state.placement.iter().filter(|shard| shard.is_outdated);
         let mut replicas = BTreeMap::new();
@@ -94,43 +97,44 @@ impl Placement {
         })
     }
 
-    /// A shard's replicas, the preferred leader first.
+    /// Returns a shard's replicas, preferred leader first.
     #[must_use]
     pub fn replicas(&self, shard: ShardId) -> &[(ReplicaId, NodeId)] {
         self.replicas.get(&shard).map_or(&[], Vec::as_slice)
     }
 
-    /// All nodes.
+    /// Returns all nodes.
     #[must_use]
     pub fn nodes(&self) -> &BTreeMap<NodeId, NodeRecord> {
         &self.nodes
     }
 
-    /// The newest feature level of each node that is not lost.
+    /// Returns the highest supported feature level of each node that is not lost.
     pub fn feature_levels(&self) -> impl Iterator<Item = u32> + '_ {
         let live = self.nodes.iter().filter(|(id, _)| !self.has_left(**id));
         live.map(|(_, node)| node.feature_level)
     }
 
-    /// What a node is used for. `None` if it does not belong to the cluster.
+    /// Returns a node's state, or `None` if it is not in the cluster.
     #[must_use]
     pub fn node_state(&self, node: NodeId) -> Option<NodeState> {
         self.node_states.get(&node).copied()
     }
 
-    /// Whether a node once belonged to the cluster and was removed, or its disk counts as lost. It is never admitted again.
+    /// Whether a node was removed from the cluster or its disk is considered lost. Such a node is
+    /// never readmitted.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
         self.retired.contains(&node) || self.node_state(node) == Some(NodeState::Lost)
     }
 
-    /// The moves under way, at most one for each shard.
+    /// Returns the moves in progress, at most one per shard.
     #[must_use]
     pub fn moves(&self) -> &[Move] {
         &self.moves
     }
 
-    /// The move of a shard, if there is one.
+    /// Returns a shard's move in progress, if any.
     #[must_use]
     pub fn move_of(&self, shard: ShardId) -> Option<&Move> {
         self.moves
@@ -138,15 +142,17 @@ impl Placement {
             .find(|pending_move| pending_move.shard == shard.0)
     }
 
-    /// Whether the cluster has, or may have, a use for this replica: the shard is placed on it, or moves to it.
+    /// Whether the cluster needs or may need this replica, because the shard is placed on it or is
+    /// moving to it.
     #[must_use]
     pub fn needs_replica(&self, shard: ShardId, replica: ReplicaId) -> bool {
         self.assigned_replicas(shard).any(|id| id == replica)
             || self.must_report_replicas(shard, replica)
     }
 
-    /// Whether the shard's leader must tell the meta shard which replicas the shard has: because the meta shard was recovered, or
-    /// because this replica continues the shard in place of one that the cluster uses.
+    /// Whether the shard's leader must report the shard's replicas to the meta shard, either
+    /// because the meta shard was recovered or because this replica succeeds one that the cluster
+    /// has assigned.
     #[must_use]
     pub fn must_report_replicas(&self, shard: ShardId, replica: ReplicaId) -> bool {
         self.outdated.contains(&shard)
@@ -155,7 +161,7 @@ impl Placement {
                 .any(|id| replica.is_successor_of(id))
     }
 
-    /// The replicas on which the shard is placed, and the one to which it moves.
+    /// Returns the replicas on which the shard is placed, plus the target of its move.
     fn assigned_replicas(&self, shard: ShardId) -> impl Iterator<Item = ReplicaId> {
         let target = self
             .move_of(shard)
@@ -164,7 +170,8 @@ impl Placement {
         placed.chain(target)
     }
 
-    /// Whether a replica is on its way to another node. Until it has arrived, the shard has all its copies without it.
+    /// Whether a replica is the target of a move to another node. Until the move completes, the
+    /// shard is fully replicated without it.
     #[must_use]
     pub fn is_arriving(&self, shard: ShardId, replica: ReplicaId) -> bool {
         self.move_of(shard).is_some_and(|pending_move| {
@@ -176,12 +183,12 @@ impl Placement {
         })
     }
 
-    /// Every shard, the meta shard last.
+    /// Returns all shards, with the meta shard last.
     pub fn all_shards(&self) -> impl Iterator<Item = ShardId> + '_ {
         self.replicas.keys().copied()
     }
 
-    /// The user shards.
+    /// Returns the user shards.
     pub fn user_shards(&self) -> impl Iterator<Item = ShardId> + use<> {
         (0..self.shards).map(ShardId)
     }

@@ -1,4 +1,4 @@
-//! Admits new nodes to the cluster, and lets a new disk take the place of a lost one.
+//! Admits new nodes to the cluster, and lets a new disk replace a lost one.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use super::{Controller, TICK};
 use crate::router::{Router, client_errors};
 
 impl Controller {
-    /// Asks the meta shard to admit the nodes that have introduced themselves here. All at once, because one of them may have to
-    /// wait for a shard that does not answer.
+    /// Submits the pending join requests to the meta shard. They run concurrently, because one of
+    /// them may have to wait for an unresponsive shard.
     pub(super) async fn handle_join_requests(&self) {
         let pending = self.context.join_requests.pending();
         join_all(
@@ -30,7 +30,7 @@ impl Controller {
         };
         let rejection = self.admit(id, record).await.err();
         if rejection.is_none() {
-            tracing::info!(node = %id, name = record.name, address = record.peer_address, "a new node joins the cluster");
+            tracing::info!(node = %id, name = record.name, address = record.peer_address, "admitted a new node to the cluster");
             self.refresh_placement().await;
         }
         self.context.join_requests.record_result(id, rejection);
@@ -47,7 +47,7 @@ impl Controller {
         result.map_err(|error| error.message)
     }
 
-    /// The node that had this name and this address before, with another disk.
+    /// Returns the node that previously had the same name and address, but a different disk.
     fn find_predecessor(&self, record: &NodeRecord) -> Option<(NodeId, String)> {
         let placement = self.router.placement();
         let mut nodes = placement.nodes().iter();
@@ -60,18 +60,19 @@ impl Controller {
         Some((*id, existing.name.clone()))
     }
 
-    /// Records that a node's disk is lost, if the node has been silent for long enough and no shard needs the disk. It may be
-    /// intact, and only not be mounted.
+    /// Marks a node's disk as lost, provided that the node has been silent for long enough and no
+    /// shard needs the disk. The disk may be intact and merely unmounted.
     async fn mark_lost(
         &self,
         predecessor: NodeId,
         name: &str,
         new_node: NodeId,
     ) -> Result<(), String> {
-        let conflict = format!("the cluster knows node {name} at this address with another disk");
+        let conflict =
+            format!("the cluster has another disk on record for node {name} at this address");
         let replace_after = Duration::from_millis(self.context.config.cluster.replace_after_ms);
         let silence = if predecessor == self.context.node_id {
-            // This node's name and address were given to another one by mistake.
+            // Another node was given this node's name and address by mistake.
             Duration::ZERO
         } else {
             self.router.replicas.peer_health.silence(predecessor)
@@ -81,23 +82,27 @@ impl Controller {
             .filter(|remaining| !remaining.is_zero())
         {
             return Err(format!(
-                "{conflict}. If that disk is lost, this node takes its place in {} s, or at once after `roost node remove {name} --lost`",
+                "{conflict}. If that disk is lost, this node will replace it in {} s, or immediately after `roost node remove {name} --lost`",
                 remaining.as_secs() + 1
             ));
         }
         let losses = analyze_loss(&self.router, predecessor, TICK).await;
         if losses.iter().any(|(_, loss)| *loss == Loss::StillReachable) {
-            return Err(format!("{conflict}, which other nodes still reach"));
+            return Err(format!(
+                "{conflict}, and other nodes can still reach the node with that disk"
+            ));
         }
         if let Some((shard, loss)) = losses.iter().find(|(_, loss)| *loss != Loss::Nothing) {
             return Err(format!(
-                "{conflict}, and still needs that disk: without it, shard {shard} {loss}. Is its volume mounted, and do the other \
-                 nodes run?"
+                "{conflict}, and still needs that disk: without it, shard {shard} {loss}. Check that its volume is mounted and that the other nodes are running"
             ));
         }
-        // The newcomer has the former node's address. So while the newcomer asks, the former node has not started again.
+        // The new node has its predecessor's address, so as long as it keeps requesting to join,
+        // the predecessor has not restarted.
         if !self.context.join_requests.wait_for_retry(new_node).await {
-            return Err(format!("{conflict}, which may be back"));
+            return Err(format!(
+                "{conflict}, and the node with that disk may have restarted"
+            ));
         }
         let lost = SetNodeState {
             node: predecessor.to_string(),
@@ -106,15 +111,15 @@ impl Controller {
         };
         let result = propose_change(&self.router, command::Command::SetNodeState(lost), TICK).await;
         result.map_err(|error| error.message)?;
-        tracing::warn!(node = %predecessor, name, "a new disk takes the place of a silent node's, which counts as lost");
+        tracing::warn!(node = %predecessor, name, "marked an unresponsive node's disk as lost; a new disk replaces it");
         Ok(())
     }
 }
 
-/// Proposes a change of the cluster to the meta shard, and waits for its answer.
+/// Proposes a cluster change to the meta shard and waits for the outcome.
 ///
 /// # Errors
-/// The meta shard's rejection, or that it does not answer.
+/// Fails if the meta shard rejects the change or does not respond.
 pub async fn propose_change(
     router: &Router,
     command: command::Command,

@@ -1,5 +1,5 @@
-//! What the cluster would lose with a node's disk. Nothing, if the other replicas of each of the node's shards are a majority that
-//! answers and has every message.
+//! Determines what the cluster would lose along with a node's disk. It loses nothing if, for each
+//! of the node's shards, the other replicas form a responsive majority that has every message.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,16 +13,17 @@ use roost_state::placement;
 use crate::context::Placement;
 use crate::router::Router;
 
-/// What a shard would lose with a node's disk. As text, it is for the operator.
+/// Impact of losing a node's disk on one shard. The `Display` text is meant for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Nothing.
+    /// Nothing would be lost.
     Nothing,
-    /// Nothing, but another node still hears the node.
+    /// Nothing would be lost, but another node can still reach the node.
     StillReachable,
-    /// It is not known what the other replicas have, because too few of them answer now.
+    /// Too few of the other replicas are responding to determine what they have.
     Unknown,
-    /// The shard would have no majority, because other disks are lost, too, or the node has the only replica that votes.
+    /// The shard would lose its majority, because other disks are also lost or the node has the
+    /// only voter.
     Majority,
 }
 
@@ -33,16 +34,17 @@ impl fmt::Display for Loss {
                 "loses nothing, because most of its replicas are on other nodes and have every message"
             }
             Self::Unknown => {
-                "may lose messages, because too few of its replicas on other nodes answer now"
+                "may lose messages, because too few of its replicas on other nodes are responding"
             }
             Self::Majority => {
-                "loses its majority: it serves nobody until `roost shard recover`, and messages that no other disk has are lost"
+                "loses its majority: it is unavailable until `roost shard recover`, and messages stored on no other disk are lost"
             }
         })
     }
 }
 
-/// What each shard with a replica on this node would lose. Every leader may take `within` to answer.
+/// Returns the impact on each shard that has a replica on `node`. Each leader has `timeout` to
+/// respond.
 pub async fn analyze_loss(
     router: &Router,
     node: NodeId,
@@ -62,7 +64,7 @@ pub async fn analyze_loss(
     join_all(losses).await
 }
 
-/// What the shard's leader says. `None` without an answer.
+/// Queries the shard's leader. Returns `None` if it does not respond.
 async fn query_majority_without(
     router: &Router,
     shard: ShardId,

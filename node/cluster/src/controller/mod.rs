@@ -1,6 +1,7 @@
-//! Background work of a node for the cluster. The controller reads the clocks of the other nodes, keeps the placement
-//! up to date, and moves leaderships: back to their preferred nodes, and away from a node whose disk is full or whose
-//! clock is wrong. It also admits [new nodes](newcomers), [plans moves of replicas](planning), and raises the active feature level.
+//! Per-node background controller. It probes the clocks of other nodes, keeps the placement up to
+//! date, and transfers leadership: back to the preferred nodes, and away from a node with a full
+//! disk or a skewed clock. It also admits [new nodes](join_requests), [plans replica
+//! moves](rebalance), and raises the active feature level.
 
 pub mod join_requests;
 pub mod loss_analysis;
@@ -30,15 +31,16 @@ use crate::replica::Replica;
 use crate::replica::clock::HealthReading;
 use crate::router::Router;
 
-/// Time between two rounds.
+/// Interval between controller rounds.
 const TICK: Duration = Duration::from_secs(1);
-/// Time-out for reading another node's clock. A slower answer would be too inexact.
+/// Timeout for reading another node's clock. A slower response would be too imprecise.
 const CLOCK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time between two reads of the meta shard, for nodes that hold no replica of it.
+/// Interval between reads of the meta shard on nodes that have no replica of it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause after a failed hand-over of a shard's leadership. Each attempt delays the shard's proposals.
+/// Delay before retrying a failed leader transfer. Each attempt stalls the shard's proposals.
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Maximum hand-overs to preferred nodes in one round, so that a returning node is not flooded.
+/// Maximum number of leader transfers to preferred nodes per round, so that a returning node is not
+/// overwhelmed.
 const PREFERRED_TRANSFERS_MAX: usize = 4;
 
 /// The controller of one node.
@@ -47,15 +49,15 @@ pub struct Controller {
     router: Arc<Router>,
     /// The plan that this cluster was created with. The meta shard's leader records it there.
     plan: Plan,
-    /// Which nodes get their leaderships back.
+    /// Tracks which nodes may get their leaderships back.
     recovery: HealthTracker,
-    /// When the last hand-over of each shard failed.
+    /// Time of each shard's last failed leader transfer.
     failed_transfers: BTreeMap<ShardId, Instant>,
     uptime: Uptime,
 }
 
 impl Controller {
-    /// The controller of this router's node.
+    /// Creates the controller for the router's node.
     #[must_use]
     pub fn new(router: Arc<Router>, plan: Plan) -> Self {
         Self {
@@ -95,8 +97,9 @@ impl Controller {
         }
     }
 
-    /// Lets a higher feature level become active a day after all nodes have announced it, if this node leads the meta shard.
-    /// The level does not rise while a node is down, because afterwards no node can roll back.
+    /// On the meta shard's leader, activates a higher feature level one day after all nodes have
+    /// announced it. The level is not raised while a node is down, because raising it rules out a
+    /// rollback.
     async fn raise_feature_level(&self) {
         let meta = self.router.replicas.get(ShardId::META);
         let Some(meta) = meta.filter(|meta| meta.is_serving()) else {
@@ -112,7 +115,7 @@ impl Controller {
         };
         if level > placement.active_level && is_due {
             let raise = command::Command::RaiseLevel(RaiseLevel { level, waits: true });
-            // Errors are ignored: the next round tries again.
+            // Errors are ignored: the next round retries.
             let _ = join_requests::propose_change(&self.router, raise, TICK).await;
         }
     }
@@ -126,8 +129,7 @@ impl Controller {
     }
 
     fn update_clock_warning(&self) {
-        let warning =
-            "the wall clock is far from the majority's: this node leads no shard; set its clock";
+        let warning = "the wall clock differs too much from the majority's, so this node leads no shard; correct its clock";
         let is_skewed = self.is_clock_skewed(&self.all_nodes());
         let warning = is_skewed.then(|| warning.to_owned());
         self.context.health.set_warning("clock", warning);
@@ -135,7 +137,7 @@ impl Controller {
 
     fn update_disk_warning(&self) {
         let warning =
-            "the disk is far slower than those of the other nodes: this node leads no shard";
+            "the disk is much slower than those of the other nodes, so this node leads no shard";
         let warning = self.is_disk_slow().then(|| warning.to_owned());
         self.context.health.set_warning("slow disk", warning);
     }
@@ -146,11 +148,11 @@ impl Controller {
         self.router.replicas.peer_health.is_disk_slow(sync)
     }
 
-    /// Notes which nodes are fit to lead now.
+    /// Records which nodes are currently eligible to lead.
     fn record_leader_eligibility(&mut self) {
         let vitals = &self.router.replicas.peer_health;
-        // Half of the offset at which a node gives up its leaderships. Otherwise a node near the limit would get them
-        // back at once.
+        // Half the offset at which a node sheds its leaderships. Without this hysteresis, a node
+        // near the limit would get them back immediately.
         let offset_max_ms = CLOCK_OFFSET_MAX_MS / 2;
         for node in self.router.placement().nodes().keys() {
             let is_eligible =
@@ -159,7 +161,8 @@ impl Controller {
         }
     }
 
-    /// Returns whether every node that is not lost has answered and is not stopping.
+    /// Reads the clock and health of every other node. Returns whether all nodes that are not lost
+    /// responded and are not shutting down.
     async fn probe_peers(&self) -> bool {
         let placement = self.router.placement();
         let others: Vec<NodeId> = placement
@@ -183,7 +186,8 @@ impl Controller {
             let Some(response::Response::Clock(clock)) = response.response else {
                 return None;
             };
-            // The clock was read about half a round trip ago, and CLOCK_WITHIN bounds the round trip.
+            // The clock was read about half a round trip ago, and CLOCK_TIMEOUT limits the round
+            // trip.
             let one_way_ms = u64::try_from(sent_at.elapsed().as_millis() / 2).unwrap_or(0);
             let reading = HealthReading {
                 wall_ms: clock.wall_ms.saturating_add(one_way_ms),
@@ -220,21 +224,23 @@ impl Controller {
         vitals.clock_offset_ms(nodes, (self.context.wall_clock)(), CLOCK_OFFSET_MAX_MS)
     }
 
-    /// Whether this node's clock is far from the time that most of these nodes agree on.
+    /// Whether this node's clock is far from the time that most of `nodes` agree on.
     fn is_clock_skewed(&self, nodes: &BTreeSet<NodeId>) -> bool {
         self.clock_offset_ms(nodes)
             .is_some_and(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS)
     }
 
-    /// Whether this node must give up the leadership of a shard at once, because it accepts no messages for it, or is slow. The
-    /// clocks that count are those of the shard's nodes, because the shard's time follows them.
+    /// Whether this node must shed a shard's leadership immediately, because it is rejecting the
+    /// shard's messages or is slow. Only the clocks of the shard's own nodes count, because shard
+    /// time follows them.
     fn should_shed(&self, replica: &Replica) -> bool {
         self.context.health.disk_low()
             || self.is_disk_slow()
             || self.is_clock_skewed(&replica.group().leader_info().borrow().voting_nodes())
     }
 
-    /// Proposes the meta shard's first command. Until it is applied, the meta shard has no cluster state.
+    /// Proposes the meta shard's first command. Until it is applied, the meta shard has no cluster
+    /// state.
     async fn propose_bootstrap(&self) {
         let meta = self.router.replicas.get(ShardId::META);
         let Some(meta) = meta.filter(|meta| meta.is_serving()) else {
@@ -247,12 +253,12 @@ impl Controller {
             let bootstrap = command::Command::Bootstrap(Bootstrap {
                 plan: Some(self.plan.clone()),
             });
-            // Errors are ignored: the next round tries again, here or at the next leader.
+            // Errors are ignored: the next round retries, here or on the next leader.
             let _ = meta.propose(bootstrap).await;
         }
     }
 
-    /// Updates this node's record in the meta shard, if its name, an address or its build has changed.
+    /// Updates this node's record in the meta shard if its name, addresses or build have changed.
     async fn announce(&self) {
         let record = &self.context.record;
         if self.router.placement().nodes().get(&self.context.node_id) == Some(record) {
@@ -269,11 +275,11 @@ impl Controller {
                 tracing::info!(
                     name = record.name,
                     address = record.peer_address,
-                    "this node announced its record to the meta shard"
+                    "updated this node's record in the meta shard"
                 );
                 self.refresh_placement().await;
             }
-            // The next round tries again.
+            // The next round retries.
             other => tracing::debug!(
                 ?other,
                 "the meta shard has not updated this node's record yet"
@@ -281,7 +287,8 @@ impl Controller {
         }
     }
 
-    /// Whether a replica that is placed on this node is not open. The meta shard is about to order its replacement.
+    /// Whether a replica assigned to this node is not open, in which case the meta shard is about
+    /// to schedule its replacement.
     fn has_missing_replicas(&self) -> bool {
         let placement = self.router.placement();
         let is_open = |shard, id| {
@@ -294,7 +301,8 @@ impl Controller {
         })
     }
 
-    /// Whether a shard has a voter on a node that this node does not know. That node would be rejected here.
+    /// Whether a shard has a voter on a node that is missing from the local placement. This node
+    /// would reject links from it.
     fn has_unknown_voters(&self) -> bool {
         let placement = self.router.placement();
         let replicas = self.router.replicas.all();
@@ -307,7 +315,7 @@ impl Controller {
     }
 
     async fn refresh_placement(&self) {
-        // Errors are ignored: the node keeps the state that it has, and soon tries again.
+        // Errors are ignored: the node keeps its current placement and retries shortly.
         let _ = self.router.refresh_placement(TICK).await;
     }
 
@@ -320,7 +328,7 @@ impl Controller {
                 continue;
             }
             let (shard, should_shed) = (replica.shard(), self.should_shed(&replica));
-            // A leader that accepts no messages has no proposals that another attempt could delay.
+            // A leader that rejects messages has no proposals for a retry to stall.
             if !should_shed
                 && (preferred_transfers == PREFERRED_TRANSFERS_MAX
                     || self.failed_transfers.contains_key(&shard))
@@ -337,7 +345,7 @@ impl Controller {
             if result.is_err() {
                 self.failed_transfers.insert(shard, Instant::now());
             }
-            tracing::info!(%shard, %node, ok = result.is_ok(), "leadership handed over");
+            tracing::info!(%shard, %node, ok = result.is_ok(), "leader transfer finished");
         }
     }
 
@@ -346,7 +354,8 @@ impl Controller {
         let leaving = placement
             .move_of(replica.shard())
             .map(|replica_move| replica_move.from);
-        // A leader that rejects messages does not wait until another node has been healthy for long.
+        // A leader that rejects messages does not wait for the target to have been healthy for a
+        // while.
         let is_healthy = |node: NodeId| {
             if should_shed {
                 self.router.replicas.peer_health.can_lead(node)
@@ -365,7 +374,8 @@ impl Controller {
         if should_shed {
             replicas.iter().find(is_eligible).copied()
         } else {
-            // Never hand over to a preferred node that may not lead: it would give the leadership away again at once.
+            // Never transfer to an ineligible preferred node: it would shed the leadership again
+            // immediately.
             replicas
                 .first()
                 .filter(|first| first.1 != self.context.node_id)
@@ -375,7 +385,7 @@ impl Controller {
     }
 }
 
-/// Hands over everything that this node leads to nodes that can take it, before this node stops.
+/// Transfers all of this node's leaderships to other nodes before shutdown.
 pub async fn transfer_all_leaders(router: &Router) {
     let (me, peers) = (router.context.node_id, &*router.peers);
     let placement = router.placement();

@@ -1,5 +1,6 @@
-//! Carries out what the planner decides. The meta shard's leader orders moves of replicas, withdraws those that cannot end,
-//! sets the preferred leaders, and removes nodes that have left. The rest of the cluster follows the meta shard's state.
+//! Executes the planner's decisions. The meta shard's leader starts replica moves, cancels those
+//! that cannot complete, sets the preferred leaders, and removes nodes that have left. The rest of
+//! the cluster follows the meta shard's state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,12 +21,12 @@ use crate::context::Placement;
 use crate::peer::Lane;
 use crate::router::Router;
 
-/// Moves that lead to a node at a time, and that lead away from it. Each copies a shard.
+/// Maximum number of concurrent moves to a node, and likewise from it. Each move copies a shard.
 const MOVES_PER_NODE: usize = 2;
-/// Maximum changes of preferred leaders in one round. Each leads to a hand-over.
+/// Maximum number of preferred leader changes per round. Each causes a leader transfer.
 const LEADER_CHANGES_MAX: usize = 4;
 
-/// The cluster as the planner sees it.
+/// The planner's view of the cluster.
 pub struct ClusterView {
     nodes: Vec<Node>,
     shards: Vec<Shard>,
@@ -34,7 +35,7 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// By what this node knows of the cluster and of the other nodes.
+    /// Builds the view from this node's placement and the health of its peers.
     #[must_use]
     pub fn new(router: &Router) -> Self {
         let (context, vitals) = (&router.context, &router.replicas.peer_health);
@@ -55,7 +56,8 @@ impl ClusterView {
         view
     }
 
-    /// By this placement. `takes` tells whether a node may get new copies now.
+    /// Builds the view from a placement. `accepts_replicas` returns whether a node may currently
+    /// receive new replicas.
     pub fn from_placement(
         placement: &Placement,
         accepts_replicas: impl Fn(NodeId) -> bool,
@@ -81,7 +83,7 @@ impl ClusterView {
         }
     }
 
-    /// What the planner's functions take.
+    /// Returns the input for the planner's functions.
     #[must_use]
     pub fn planner_input(&self) -> PlannerInput<'_> {
         PlannerInput {
@@ -113,7 +115,8 @@ fn to_planned_move(replica_move: &storage::Move) -> Option<Move> {
 }
 
 impl Controller {
-    /// One round, if this node leads the meta shard. An error ends it: the next round sees what is missing.
+    /// Runs one planning round if this node leads the meta shard. An error ends the round; the next
+    /// one picks up the remaining work.
     pub(super) async fn plan_moves(&self) {
         let meta = self.router.replicas.get(ShardId::META);
         let placement = self.router.placement();
@@ -124,7 +127,7 @@ impl Controller {
             return;
         }
         if let Err(reason) = self.execute_plan(&placement).await {
-            tracing::warn!(reason, "the cluster's placement cannot be changed");
+            tracing::warn!(reason, "failed to update the cluster's placement");
         }
     }
 
@@ -148,7 +151,7 @@ impl Controller {
             };
             self.submit_change(command::Command::CancelMove(cancel))
                 .await?;
-            tracing::info!(shard = %ShardId(replica_move.shard), node = replica_move.node, "the move of a replica cannot end and is withdrawn");
+            tracing::info!(shard = %ShardId(replica_move.shard), node = replica_move.node, "canceled a replica move that cannot complete");
         }
         let next = if placement.moves_paused {
             Vec::new()
@@ -160,7 +163,7 @@ impl Controller {
                 let (shard, node) = (planned.shard, planned.to);
                 self.submit_change(command::Command::StartMove(start))
                     .await?;
-                tracing::info!(%shard, %node, ?reason, "a replica will move");
+                tracing::info!(%shard, %node, ?reason, "replica move started");
             }
         }
         let leaders = planner::next_leaders(&input).into_iter();
@@ -192,16 +195,17 @@ impl Controller {
     }
 }
 
-/// Time limit for a node to say whether it can leave.
+/// Timeout for querying a node about whether it can leave.
 const FILES_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether a node without replicas has no files of users either that others may not have yet. Only the node itself knows, so
-/// without its answer it stays. A lost disk will never answer.
+/// Whether a node without replicas also has no user files that other nodes may still lack. Only the
+/// node itself knows, so it stays in the cluster until it responds. The exception is a lost disk,
+/// which never will.
 async fn has_no_files(router: &Router, placement: &Placement, node: NodeId) -> bool {
     if planner_node_state(placement, node) == AdminState::Lost {
         return true;
     }
-    // The round does not wait for a node that is known to be silent.
+    // Do not stall the round on a node that is known to be unresponsive.
     if router.replicas.peer_health.silence(node) >= REPORT_AGE_MAX {
         return false;
     }
@@ -215,13 +219,13 @@ async fn has_no_files(router: &Router, placement: &Placement, node: NodeId) -> b
     matches!(response, Some(response::Response::Clock(clock)) if !clock.has_files)
 }
 
-/// The order of a move. `None` while the store of its target is not known.
+/// Builds the command that starts a move. Returns `None` while the target's store is unknown.
 pub fn start_command(placement: &Placement, planned: &Move, reason: Reason) -> Option<StartMove> {
     let target = placement.nodes().get(&planned.to)?;
     let reason = match reason {
         Reason::Lost => "its node is lost",
         Reason::UnderReplicated => "the shard has too few copies",
-        Reason::Leaving => "its node leaves",
+        Reason::Leaving => "its node is leaving",
         Reason::Zones => "its zone has more copies of the shard than necessary",
         Reason::Balance => "its node has more replicas than others",
     };
@@ -234,7 +238,7 @@ pub fn start_command(placement: &Placement, planned: &Move, reason: Reason) -> O
     })
 }
 
-/// The nodes that leave or are lost, and have no replica any more.
+/// Returns the leaving or lost nodes that have no replicas left.
 fn removable_nodes(placement: &Placement) -> Vec<NodeId> {
     let hosts: BTreeSet<NodeId> = placement
         .all_shards()
@@ -272,7 +276,8 @@ mod tests {
     use super::*;
     use crate::testing::{MockPeers, node, router};
 
-    /// A node that left was restarted, and counted as gone. The only copies of its files were rejected with it.
+    /// Regression: a leaving node was considered gone while it restarted, and was then rejected
+    /// although it held the only copies of its files.
     #[tokio::test(start_paused = true)]
     async fn unresponsive_node_may_still_have_files() {
         let clock = |has_files| {

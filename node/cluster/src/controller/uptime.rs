@@ -1,14 +1,14 @@
-//! Tracks how long all nodes of the cluster have been up, for the automatic rise of the feature
-//! level. A node that is down or keeps crashing may need the old binary again.
+//! Tracks how long all nodes have been up, which gates the automatic feature level upgrade. A node
+//! that is down or crash-looping may need the old binary again.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long all nodes must have answered without interruption.
+/// Time for which all nodes must have responded without interruption.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// Start of the current period in which every node has answered every probe.
+/// Start of the current period in which every node has responded to every probe.
 #[derive(Default)]
 pub(super) struct Uptime(Option<Instant>);
 

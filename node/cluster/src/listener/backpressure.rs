@@ -1,7 +1,7 @@
-//! Stops reading from a client that does not read.
+//! Stops reading from a client that is not reading its responses.
 //!
-//! A WebSocket library queues a pong for each ping, without a limit and without asking the
-//! application. Backpressure on the connection itself limits that queue and any other like it.
+//! A WebSocket library queues a pong for every ping, with no limit and without involving the
+//! application. Backpressure on the connection itself limits that queue and any like it.
 
 use std::io;
 use std::pin::Pin;
@@ -9,14 +9,14 @@ use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that may be read while writes are blocked, beyond those that were written since. A client
-/// on a slow link can still acknowledge and send during a download.
+/// Maximum number of bytes read while writes are blocked, net of the bytes written since. This lets
+/// a client on a slow link still ack and send during a download.
 const READ_AHEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// A connection that is not read while its writes are blocked.
+/// Stream wrapper that pauses reads while writes are blocked.
 pub struct Backpressure<S> {
     stream: S,
-    /// The last write could not be completed.
+    /// Whether the last write would have blocked.
     is_blocked: bool,
     /// Bytes read while blocked, minus the bytes written since.
     read_ahead: usize,

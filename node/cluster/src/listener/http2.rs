@@ -1,4 +1,5 @@
-//! Serves HTTP/2 connections, encrypted or not. Each uses as little memory as possible, because most are idle.
+//! Serves HTTP/2 connections, with or without TLS. Per-connection memory is kept minimal, because
+//! most connections are idle.
 
 use std::convert::Infallible;
 use std::io;
@@ -27,7 +28,7 @@ use crate::tls::cluster;
 /// The first byte of every TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE_RECORD: u8 = 22;
 
-/// The state that all connections of a port share.
+/// State shared by all connections on a port.
 pub struct Http2Server {
     builder: Builder<TokioExecutor>,
     routes: Routes,
@@ -36,8 +37,8 @@ pub struct Http2Server {
 }
 
 impl Http2Server {
-    /// A server for connections, with TLS if there are settings for it. Once the node is `stopping`, each connection
-    /// finishes its open requests and ends.
+    /// Creates a server, which uses TLS if `tls` is set. Once `stopping` is canceled, each
+    /// connection finishes its open requests and closes.
     #[must_use]
     pub fn new(
         builder: Builder<TokioExecutor>,
@@ -53,7 +54,7 @@ impl Http2Server {
         })
     }
 
-    /// Accepts connections until the node is stopping, and returns when all have ended.
+    /// Accepts connections until shutdown begins, and returns once all of them have closed.
     pub async fn serve(self: Arc<Self>, listener: Listener) {
         let (connections, stopped) = (TaskTracker::new(), self.stopping.clone());
         let serve = move |stream, permit| Arc::clone(&self).serve_connection(stream, permit);
@@ -62,7 +63,8 @@ impl Http2Server {
         connections.wait().await;
     }
 
-    /// Serves one connection. Without TLS its memory is allocated by this call, not at the future's first poll.
+    /// Serves one connection. Without TLS, its memory is allocated by this call rather than on the
+    /// future's first poll.
     pub fn serve_connection(
         self: Arc<Self>,
         stream: TcpStream,
@@ -71,8 +73,8 @@ impl Http2Server {
         let Some(tls) = self.tls.clone() else {
             return self.serve_requests(stream, permit, None).left_future();
         };
-        // The handshake is a part of the connection's task. So it delays no other connection, and ends when the port closes
-        // a connection that has made no valid request in time. Its memory is free once it has ended.
+        // The handshake runs in the connection's task, so it delays no other connection and is
+        // subject to the first request timeout. Its memory is freed when it completes.
         let serving = async move {
             let handler = Box::pin(self.handshake(tls, stream, permit)).await;
             if let Some(handler) = handler {
@@ -82,7 +84,7 @@ impl Http2Server {
         serving.right_future()
     }
 
-    /// Returns the future that answers the requests, if the handshake succeeds.
+    /// Performs the TLS handshake and, on success, returns the future that serves the requests.
     async fn handshake(
         self: Arc<Self>,
         tls: TlsAcceptor,
@@ -97,13 +99,14 @@ impl Http2Server {
                 Some(Arc::clone(&self).serve_requests(stream, permit, node))
             }
             Err(error) => {
-                tracing::debug!(%error, "a TLS handshake failed");
+                tracing::debug!(%error, "TLS handshake failed");
                 None
             }
         }
     }
 
-    /// Returns the connection after its handshake, or `None` if it uses no TLS and has ended.
+    /// Returns the stream after the handshake, or `None` once a plaintext connection has been
+    /// rejected and closed.
     async fn accept_tls(
         &self,
         tls: &TlsAcceptor,
@@ -117,21 +120,21 @@ impl Http2Server {
         tls.accept(stream).await.map(Some)
     }
 
-    /// Answers every request of a connection without TLS with the reason, because the client would only report an alert that
-    /// it cannot decode.
+    /// Rejects every request on a plaintext connection with an explanation. Otherwise the client
+    /// would only report a TLS alert that it cannot decode.
     async fn reject_plaintext(&self, stream: TcpStream) {
         let reject = service_fn(async |_: Request<Incoming>| {
-            let reason = "this port needs TLS: write https:// before its address";
+            let reason = "this port requires TLS: prefix its address with https://";
             let status = Status::failed_precondition(reason);
             Ok::<_, Infallible>(status.into_http::<tonic::body::Body>())
         });
         let serving = self.builder.serve_connection(TokioIo::new(stream), reject);
         if let Err(error) = serving.await {
-            tracing::debug!(%error, "a connection without TLS broke");
+            tracing::debug!(%error, "plaintext connection failed");
         }
     }
 
-    /// Answers the requests of a connection until it ends.
+    /// Serves a connection's requests until it closes.
     fn serve_requests<S>(
         self: Arc<Self>,
         stream: S,
@@ -145,7 +148,8 @@ impl Http2Server {
         let serving = self
             .builder
             .serve_connection(TokioIo::new(stream), requests);
-        // Boxed, because a task would otherwise reserve memory for the future both as it is passed in and as it runs.
+        // Boxed, because the task would otherwise reserve memory for the future twice: as an
+        // argument and while it runs.
         let mut serving = Box::pin(serving);
         async move {
             let result = self.stopping.run_until_cancelled(serving.as_mut()).await;
@@ -157,7 +161,7 @@ impl Http2Server {
                 }
             };
             if let Err(error) = result {
-                tracing::debug!(%error, "a connection broke");
+                tracing::debug!(%error, "connection failed");
             }
         }
     }

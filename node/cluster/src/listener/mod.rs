@@ -1,17 +1,17 @@
-//! A port of the node. It accepts and counts connections, and closes silent ones. When there is no room, it also closes
-//! others that have no session.
+//! TCP listener with admission control. It accepts and counts connections and closes idle ones. At
+//! capacity, it also evicts connections that have no session.
 //!
-//! Each port has a maximum number of open connections, so that clients never use up the files that
+//! Each port limits its open connections, so that clients cannot exhaust the file descriptors that
 //! the store needs. A connection that makes no valid request within
-//! [`Bounds::first_request_within`] is closed, whatever bytes it has sent.
+//! [`ListenerLimits::first_request_timeout`] is closed, regardless of the bytes it has sent.
 //!
-//! At the maximum, a new connection replaces one that is not [`Pinned`] ([`unauthenticated`] chooses
-//! which); if there is none, the new one is closed. Sessions and file transfers pin their
-//! connections, and each user has a fair share of those, so no user can occupy a port. [`requests`]
-//! limits the memory that the requests of a connection take.
+//! At the limit, a new connection evicts one that has no [`PinGuard`] ([`unauthenticated`] picks
+//! the victim); if there is none, the new connection is closed. Sessions and file transfers pin
+//! their connections, and each user gets a fair share of those, so no user can monopolize a port.
+//! [`requests`] limits the memory used by a connection's requests.
 //!
 //! This module is the only source of client addresses. Behind a trusted proxy ([`proxy`]),
-//! [`Connection::address`] and the limits here use the address that the proxy reports.
+//! [`Connection::address`] and these limits use the address that the proxy reports.
 
 mod backpressure;
 pub mod http2;
@@ -55,18 +55,18 @@ use unauthenticated::{ConnectionTracker, NETWORK_BITS};
 /// and most cloud load balancers close one after 60 s, and Debian's HAProxy after 50 s.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Interval between checks for anonymous connections that have been silent for too long.
+/// Interval between scans for unpinned connections that have been idle for too long.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Wait before the next accept when this process has no free file or memory.
+/// Delay before the next accept when the process is out of file descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The limits of a port.
+/// Connection limits of one port.
 #[derive(Clone, Copy, Debug)]
 pub struct ListenerLimits {
     /// Maximum number of open connections.
     pub connections_max: usize,
-    /// Time limit for a connection's first valid request.
+    /// Timeout for a connection's first valid request.
     pub first_request_timeout: Duration,
 }
 
@@ -77,12 +77,12 @@ pub struct Listener {
     admission: Arc<Admission>,
 }
 
-/// An open connection's permit, of which a port has a limited number. Only the task that serves the connection holds it, so
-/// that another connection gets it as soon as this one is closed.
+/// Permit for one of a port's limited connections. Only the task that serves the connection holds
+/// it, so it becomes available as soon as the connection closes.
 #[derive(Debug)]
 pub struct ConnectionPermit {
     id: u64,
-    /// The socket's peer, or the source in its PROXY protocol header.
+    /// The socket's peer address, or the source address in its PROXY protocol header.
     address: IpAddr,
     clients: Clients,
     admission: Arc<Admission>,
@@ -93,23 +93,24 @@ pub struct ConnectionPermit {
 enum Clients {
     /// A single client, connected directly or through a TCP proxy.
     One(Arc<ClientState>),
-    /// The clients of an HTTP proxy that have open requests, by network. Each is limited as if it
-    /// had its own connection, so that it neither inherits another's login nor uses up their quota.
+    /// The clients of an HTTP proxy that have open requests, keyed by network. Each is limited as
+    /// if it had its own connection, so it neither inherits another client's login nor consumes
+    /// their quota.
     Forwarded(Proxies, Mutex<BTreeMap<IpAddr, Weak<ClientState>>>),
 }
 
 /// Login state and resource usage of one client on one connection.
 #[derive(Debug, Default)]
 struct ClientState {
-    /// The client has logged in, or is another node.
+    /// Whether the client has logged in or is another node.
     is_authenticated: AtomicBool,
-    /// Open requests other than sessions.
+    /// Number of open requests, excluding sessions.
     requests: AtomicU32,
-    /// Sessions that have no slot yet.
+    /// Number of sessions that have no slot yet.
     session_starts: AtomicU32,
-    /// Bytes of all these requests that are in memory.
+    /// Bytes that these requests hold in memory.
     bytes: AtomicUsize,
-    /// Bytes of their responses that wait in the connection's buffers.
+    /// Response bytes queued in the connection's buffers.
     unsent_bytes: AtomicUsize,
 }
 
@@ -140,7 +141,8 @@ impl ConnectionPermit {
         (address, client)
     }
 
-    /// Takes the client's address from the PROXY protocol header. Returns false if there is none.
+    /// Reads the client's address from the PROXY protocol header. Returns false if there is no
+    /// header.
     async fn read_proxy_header(&mut self, stream: &mut TcpStream) -> bool {
         static MISSING_HEADER_LOG: Throttle = Throttle::new();
         match proxy::read_header(stream).await {
@@ -164,43 +166,43 @@ impl ConnectionPermit {
         }
     }
 
-    /// Counts the connection for the network of `address` when one must be closed to make room.
+    /// Attributes the connection to the network of `address` for eviction purposes.
     fn attribute_to(&self, address: IpAddr) {
         let mut connections = self.admission.connections.lock();
         connections.tracker.set_address(self.id, address);
     }
 }
 
-/// A handle of a connection for the services that answer its requests. Cheap to clone. The default stands for a call
-/// within the process, which needs no login.
+/// Connection handle for the services that handle its requests. Cheap to clone. The default value
+/// represents an in-process call, which needs no login.
 #[derive(Clone, Debug, Default)]
 pub struct Connection {
     permit: Weak<ConnectionPermit>,
     client: Option<Arc<ClientState>>,
-    /// The HTTP request that this handle was made for.
+    /// The HTTP request that this handle belongs to.
     request: Option<Arc<OpenRequest>>,
-    /// The client's address, as reported by a trusted proxy if there is one. `None` for a call
-    /// within the process.
+    /// The client's address, as reported by a trusted proxy if there is one. `None` for an
+    /// in-process call.
     pub address: Option<IpAddr>,
-    /// The node at the other end, if its certificate names one.
+    /// The peer node, if the certificate identifies one.
     pub node: Option<NodeId>,
-    /// A page in a browser is at the other end. Other nodes have other addresses for it.
+    /// Whether the client is a web page. Browsers reach other nodes at different addresses.
     pub is_browser: bool,
 }
 
-/// Keeps a connection from being closed to make room, until it is dropped.
+/// Protects a connection from eviction until dropped.
 #[derive(Debug)]
 pub struct PinGuard(Weak<ConnectionPermit>);
 
-/// The connections of one port.
+/// Admission control for one port.
 struct Admission {
     port: &'static str,
     limits: ListenerLimits,
     connections: Mutex<Connections>,
-    /// Notified when a connection has been closed.
+    /// Notified when a connection closes.
     closed: Notify,
     open_gauge: ::metrics::Gauge,
-    /// Limits the log lines about connections that were closed because there was no room.
+    /// Rate-limits log lines about connections closed because the port was at capacity.
     overflow_log: Throttle,
 }
 
@@ -212,12 +214,12 @@ struct Connections {
 }
 
 impl Listener {
-    /// Listens at an address, with the longest backlog that the system allows. After a network failure all clients
-    /// connect at the same moment. The system drops the first packet of those that do not fit into the backlog, and
-    /// they send it again only after a second.
+    /// Binds `address` with the largest backlog that the system allows. After a network failure,
+    /// all clients reconnect at the same moment. The kernel drops the SYN of any that overflow the
+    /// backlog, and they retransmit it only after a second.
     ///
     /// # Errors
-    /// When the port is in use or not allowed.
+    /// Fails if the port is in use or permission is denied.
     pub fn bind(
         port: &'static str,
         address: SocketAddr,
@@ -242,10 +244,10 @@ impl Listener {
         })
     }
 
-    /// Listens at a further address. Its connections and those of this port are counted and bounded together.
+    /// Binds an additional address that shares this listener's connection count and limits.
     ///
     /// # Errors
-    /// As [`Listener::bind`].
+    /// Same as [`Listener::bind`].
     pub fn bind_another(&self, address: SocketAddr) -> io::Result<Self> {
         Ok(Self {
             socket: listen(address)?,
@@ -254,22 +256,22 @@ impl Listener {
         })
     }
 
-    /// Takes client addresses from these proxies.
+    /// Trusts these proxies to report client addresses.
     #[must_use]
     pub fn with_proxies(self, proxies: Proxies) -> Self {
         Self { proxies, ..self }
     }
 
-    /// The address of the port.
+    /// Returns the local address.
     ///
     /// # Errors
-    /// I/O errors.
+    /// Fails if the socket's address cannot be read.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
 
-    /// Accepts connections until `stopped`. Later connections are rejected at once. `serve` returns the future that
-    /// serves a connection; it is spawned as one of `tasks`.
+    /// Accepts connections until `stopped` is canceled; later connections are refused. `serve`
+    /// returns the future that serves a connection, which is spawned on `tasks`.
     pub async fn accept<F>(
         self,
         tasks: TaskTracker,
@@ -306,7 +308,7 @@ impl Listener {
                 Err(error) => {
                     if let Some(times) = failure_log.record() {
                         let port = self.admission.port;
-                        tracing::warn!(port, times, %error, "cannot accept connections");
+                        tracing::warn!(port, times, %error, "failed to accept connections");
                     }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
@@ -314,7 +316,7 @@ impl Listener {
         }
     }
 
-    /// Spawns the task of a connection.
+    /// Spawns the task that serves a connection.
     fn spawn<F>(
         &self,
         mut stream: TcpStream,
@@ -334,8 +336,8 @@ impl Listener {
             }
             Forwarding::ProxyProtocol => {
                 let (serve, stopped) = (Arc::clone(serve), stopped.clone());
-                // The header is read in the task, so a slow one delays no other connection and
-                // falls under the time limit for the first request.
+                // Read the header inside the task, so that a slow header delays no other connection
+                // and counts toward the first request timeout.
                 tasks.spawn(async move {
                     let reading =
                         stopped.run_until_cancelled(permit.read_proxy_header(&mut stream));
@@ -358,7 +360,7 @@ fn is_client_disconnect(error: ErrorKind) -> bool {
 }
 
 impl Admission {
-    /// Counts a new connection, if there is room or room can be made.
+    /// Admits a new connection if there is capacity or another connection can be evicted.
     async fn admit(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionPermit> {
         if !self.ensure_capacity().await {
             self.record_overflow("rejected");
@@ -380,11 +382,12 @@ impl Admission {
         })
     }
 
-    /// Returns true if there is room. If not, closes an anonymous connection and waits until its file is closed.
-    /// Returns false if there is no anonymous connection.
+    /// Returns true once there is capacity. At the limit, evicts an unpinned connection and waits
+    /// until its socket is closed. Returns false if all connections are pinned.
     async fn ensure_capacity(&self) -> bool {
         loop {
-            // Registered before the check, so that a close between the check and the wait is not missed.
+            // Registered before the check, so that a close between the check and the wait is not
+            // missed.
             let closed = self.closed.notified();
             let evicted = {
                 let mut connections = self.connections.lock();
@@ -405,7 +408,7 @@ impl Admission {
         }
     }
 
-    /// Closes connections that made no valid request in time, or no further one for long.
+    /// Closes connections that missed the first request timeout or have been idle for too long.
     fn close_idle(&self) {
         let idle: Vec<AbortHandle> = {
             let tracker = &mut self.connections.lock().tracker;
@@ -433,7 +436,7 @@ impl Admission {
                 port,
                 connections_max,
                 closed,
-                "a port has its maximum number of connections: new connections, or others without a session, are closed"
+                "connection limit reached: closing new connections or evicting those without a session"
             );
         }
     }
@@ -448,8 +451,8 @@ impl std::fmt::Debug for Admission {
 }
 
 impl Connection {
-    /// The connection with this permit, for a protocol other than HTTP. HTTP services get theirs
-    /// from [`Connection::of`].
+    /// Creates the handle for a non-HTTP connection. HTTP services use
+    /// [`Connection::from_extensions`].
     #[must_use]
     pub fn new(permit: &Arc<ConnectionPermit>) -> Self {
         let (address, client) = permit.client(&HeaderMap::new());
@@ -471,25 +474,25 @@ impl Connection {
         }
     }
 
-    /// Whether the client has logged in, or is another node.
+    /// Whether the client has logged in or is another node.
     pub fn is_authenticated(&self) -> bool {
         self.client
             .as_ref()
             .is_none_or(|client| client.is_authenticated())
     }
 
-    /// The connection that a request came over.
+    /// Returns the connection that a request arrived on.
     #[must_use]
     pub fn from_extensions(request: &Extensions) -> Self {
         request.get::<Self>().cloned().unwrap_or_default()
     }
 
-    /// Notes a valid request: the connection may stay for a while, if there is room.
+    /// Records a valid request, which keeps the connection open for a while if capacity allows.
     pub fn record_request(&self) {
         self.with_tracker(|tracker, id| tracker.record_request(id));
     }
 
-    /// Notes a valid credential of a user: the client may have more open requests.
+    /// Records a successful user login, which raises the client's limit on open requests.
     pub fn record_login(&self) {
         if let Some(client) = &self.client {
             client.is_authenticated.store(true, Ordering::Relaxed);
@@ -497,15 +500,15 @@ impl Connection {
         self.record_request();
     }
 
-    /// Notes a valid credential of a node, an administrator or a service: the connection is pinned
-    /// until it ends.
+    /// Records the authentication of a node, an administrator or a service account, and pins the
+    /// connection for its lifetime.
     pub fn trust(&self) {
         self.record_login();
         self.pin().0 = Weak::new();
     }
 
-    /// Keeps the connection open when the port is full, and lifts the limit on the size of the
-    /// current request. The caller must limit the pins of each user.
+    /// Protects the connection from eviction and lifts the size limit on the current request. The
+    /// caller must limit the number of pins per user.
     pub fn pin(&self) -> PinGuard {
         if let Some(request) = &self.request {
             request.allow_large_body();
@@ -514,7 +517,8 @@ impl Connection {
         PinGuard(self.permit.clone())
     }
 
-    /// As [`Connection::pin`]. The request no longer counts as open, because it has a session slot.
+    /// Like [`Connection::pin`], but the request also stops counting as open, because it now has a
+    /// session slot.
     pub fn pin_session(&self) -> PinGuard {
         if let Some(request) = &self.request {
             request.release();
@@ -554,13 +558,14 @@ pub fn embedded_ipv4(address: IpAddr) -> Option<Ipv4Addr> {
     }))
 }
 
-/// The network of an address: an IPv4 address itself, also within IPv6, or the first `bits` bits of an IPv6 address.
+/// Returns the network of an address: the address itself for IPv4 (even if embedded in IPv6),
+/// otherwise the first `bits` bits.
 ///
 /// # Panics
-/// If `bits` is not 1 to 128.
+/// Panics if `bits` is not between 1 and 128.
 #[must_use]
 pub fn network_of(address: IpAddr, bits: u32) -> IpAddr {
-    assert!((1..=128).contains(&bits), "a prefix of {bits} bits");
+    assert!((1..=128).contains(&bits), "invalid prefix length {bits}");
     match embedded_ipv4(address).map_or(address.to_canonical(), IpAddr::V4) {
         IpAddr::V6(address) => {
             let prefix = address.to_bits() & (u128::MAX << (128 - bits));

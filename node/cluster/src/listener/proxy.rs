@@ -1,5 +1,5 @@
-//! Client addresses behind a reverse proxy: `X-Forwarded-For`, and versions 1 and 2 of the
-//! [PROXY protocol](https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt).
+//! Client addresses behind a reverse proxy: `X-Forwarded-For`, and versions 1 and 2 of the [PROXY
+//! protocol](https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt).
 //!
 //! A port accepts one configured method, and only from trusted proxies. The method is never
 //! detected from the traffic: a TCP proxy passes on whatever the client sends, including a forged
@@ -70,11 +70,11 @@ impl Proxies {
     }
 }
 
-/// Reads a PROXY protocol header, and no byte after it. Returns the client's address, or `None` for
-/// a connection of the proxy itself, such as a health check.
+/// Reads exactly one PROXY protocol header, and nothing beyond it. Returns the client's address, or
+/// `None` for the proxy's own connections, such as health checks.
 ///
 /// # Errors
-/// `InvalidData` if the connection starts with anything else; I/O errors if it ends first.
+/// `InvalidData` if the connection starts with anything else; an I/O error if it closes first.
 pub(super) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
     let mut buffer = vec![0; HEADER_BYTES_MAX];
     let mut consumed = 0;

@@ -1,9 +1,9 @@
-//! The HTTP requests of one connection.
+//! Per-connection limits on HTTP requests.
 //!
-//! A connection has a limited number of open requests, and of their bytes in memory; fewer of both
-//! until its client has logged in. A request is open until the client has taken the whole response.
-//! So neither endless requests nor endless or unread responses can fill the memory of a node. Only
-//! a session stops counting once it has a slot.
+//! Each connection is limited in its number of open requests and in the bytes they hold in memory;
+//! both limits are lower until the client logs in. A request stays open until the client has read
+//! the entire response, so neither endless requests nor endless or unread responses can exhaust a
+//! node's memory. Sessions are the exception: they stop counting once they have a slot.
 //!
 //! On a connection from an HTTP proxy, these limits apply to each client separately.
 
@@ -30,68 +30,69 @@ use tonic::service::Routes;
 
 use super::{ClientState, Connection, ConnectionPermit};
 
-/// Maximum number of open requests of a connection before its login.
+/// Maximum number of open requests per connection before login.
 pub const UNAUTHENTICATED_REQUESTS_MAX: u32 = 16;
 
-/// Maximum number of open requests after the login.
+/// Maximum number of open requests per connection after login.
 pub const REQUESTS_MAX: u32 = 128;
 
-/// Maximum number of sessions of a connection that have no slot yet. A gateway starts all of its
-/// sessions at once when it reconnects.
+/// Maximum number of sessions per connection that have no slot yet. A gateway starts all of its
+/// sessions simultaneously when it reconnects.
 const SESSION_STARTS_MAX: u32 = 128;
 
-/// Maximum bytes of the open requests in memory before the login. The largest request that brings
-/// its own credentials has 68 KiB: a profile.
+/// Maximum bytes that a connection's open requests hold in memory before login. The largest request
+/// that carries its own credentials is a profile, at 68 KiB.
 pub const UNAUTHENTICATED_BYTES_MAX: usize = 128 * 1024;
 
-/// The same after the login.
+/// Maximum bytes that a connection's open requests hold in memory after login.
 const BYTES_MAX: usize = 1024 * 1024;
 
-/// While a client has more unsent bytes of responses, a large response is replaced by an error.
+/// Maximum unsent response bytes per client. Above it, large responses are replaced with an error.
 const UNSENT_BYTES_MAX: usize = 1024 * 1024;
 
 /// Responses up to this size are always sent.
 const SMALL_RESPONSE_BYTES: usize = 8 * 1024;
 
-/// Advised delay for a request that exceeds these limits.
+/// Suggested retry delay for a request that exceeds these limits.
 const RETRY_AFTER_MS: u64 = 250;
 
-/// Time limit from a request's head to the answer's head, before the login. Uploads of users may take longer.
+/// Timeout from request headers to response headers before login. Uploads by authenticated users
+/// may take longer.
 pub(super) const UNAUTHENTICATED_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 const SESSION_PATH: &str = "/roost.v1.Messaging/Session";
 
-/// A request that counts in the limits of its client until it is released or dropped.
+/// A request that counts toward its client's limits until it is released or dropped.
 #[derive(Debug)]
 pub(super) struct OpenRequest {
     client: Arc<ClientState>,
     is_session: bool,
     is_released: AtomicBool,
-    /// Bytes of the body that count in the client's limit, or `None` if they no longer count.
+    /// Body bytes charged to the client, or `None` if the body no longer counts.
     bytes: Mutex<Option<usize>>,
 }
 
-/// The body of a request.
+/// A request body whose bytes are charged to the client.
 struct RequestBody<B> {
     body: B,
     request: Arc<OpenRequest>,
 }
 
-/// The body of a response.
+/// A response body that keeps its request open.
 pub struct ResponseBody {
     body: tonic::body::Body,
     request: Option<Arc<OpenRequest>>,
     is_grpc: bool,
 }
 
-/// A part of a response that keeps its request open while it waits in the connection's buffers.
+/// A response chunk that keeps its request open while it is queued in the connection's buffers.
 struct UnsentChunk {
     bytes: Bytes,
     request: Arc<OpenRequest>,
 }
 
-/// Answers the requests of a connection, and tells the services which connection each came over. `node` is the node at the other
-/// end, if its certificate names one.
+/// Returns the service that handles a connection's requests and attaches a `Connection` to each.
+/// `node` is the peer node, if the certificate identifies one.
 pub fn request_service<B>(
     routes: Routes,
     permit: Arc<ConnectionPermit>,
@@ -137,7 +138,7 @@ where
                 Ok(response) => response?,
                 Err(_) if client.is_authenticated() => handler.await?,
                 Err(_) => {
-                    let reason = "the request was not complete in time";
+                    let reason = "the request did not complete in time";
                     let status = Status::deadline_exceeded(reason);
                     return Ok(rejection(is_grpc, status, StatusCode::REQUEST_TIMEOUT));
                 }
@@ -163,14 +164,15 @@ fn overloaded(reason: &str) -> Status {
     roost_proto::status::with_error(tonic::Code::ResourceExhausted, &error)
 }
 
-/// Whether this is a call of gRPC, and not a request for a file.
+/// Whether the request is a gRPC call rather than a file request.
 fn is_grpc_request<B>(request: &Request<B>) -> bool {
     let content_type = request.headers().get(CONTENT_TYPE);
     content_type
         .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// What a client gets in place of an answer: clients of gRPC look only at its own status, others at that of HTTP.
+/// Builds the response for a rejected request. gRPC clients check only the gRPC status; other
+/// clients check the HTTP status.
 fn rejection(is_grpc: bool, status: Status, code: StatusCode) -> Response<ResponseBody> {
     let mut response = status.into_http();
     if !is_grpc {
@@ -217,13 +219,13 @@ impl OpenRequest {
         }
     }
 
-    /// Lifts the limits on the sizes of the body and the response.
+    /// Lifts the size limits on the request body and the response.
     pub(super) fn allow_large_body(&self) {
         let counted = self.bytes.lock().take().unwrap_or(0);
         self.client.bytes.fetch_sub(counted, Ordering::Relaxed);
     }
 
-    /// Counts a part of the body. Returns false if the client has exceeded its limit.
+    /// Charges a body chunk to the client. Returns false if the client has exceeded its limit.
     fn charge_bytes(&self, bytes: usize) -> bool {
         let Some(counted) = &mut *self.bytes.lock() else {
             return true;
@@ -233,7 +235,7 @@ impl OpenRequest {
         total <= UNAUTHENTICATED_BYTES_MAX || self.client.is_authenticated() && total <= BYTES_MAX
     }
 
-    /// Whether the client has room for a part of the response.
+    /// Whether a response chunk of this size is within the client's limit.
     fn can_respond(&self, bytes: usize) -> bool {
         bytes <= SMALL_RESPONSE_BYTES
             || self.client.unsent_bytes.load(Ordering::Relaxed) <= UNSENT_BYTES_MAX
@@ -288,7 +290,7 @@ where
                 .request
                 .charge_bytes(frame.data_ref().map_or(0, Bytes::len))
         {
-            let status = overloaded("the open requests of this connection are too large");
+            let status = overloaded("the open requests on this connection are too large");
             return Poll::Ready(Some(Err(status.into())));
         }
         Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
@@ -320,7 +322,7 @@ impl Body for ResponseBody {
             && self.is_grpc
             && !request.can_respond(frame.data_ref().map_or(0, Bytes::len))
         {
-            // Every call is safe to repeat.
+            // Every call is safe to retry.
             self.body = tonic::body::Body::empty();
             let mut trailers = HeaderMap::new();
             let status = overloaded("this connection has too many unread responses");

@@ -8,14 +8,14 @@ use rustix::io::Errno;
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket};
 
-/// Maximum number of connections that wait to be accepted. The system lowers it to its own
-/// limit, `net.core.somaxconn`.
+/// Maximum number of connections waiting to be accepted. The kernel caps it at
+/// `net.core.somaxconn`.
 const BACKLOG: u32 = 65_535;
 
 /// Binds `address`. `[::]` also accepts IPv4, and falls back to `0.0.0.0` on a kernel without IPv6.
 ///
 /// # Errors
-/// When the port is in use or not allowed.
+/// Fails if the port is in use or permission is denied.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     listen_with(address, TcpSocket::new_v6)
 }
@@ -49,7 +49,7 @@ fn listen_with(
             Err(error) => return Err(error),
         },
     };
-    // Allows binding a port whose former connections are still closing.
+    // Allows binding a port whose previous connections are still closing.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)

@@ -1,4 +1,5 @@
-//! Tests with real sockets and a protocol of single bytes: `a` is a valid request, `l` a login, and each byte is echoed.
+//! Tests with real sockets and a single-byte echo protocol: `a` is a valid request and `l` is a
+//! login.
 
 #![allow(clippy::unwrap_used)]
 
@@ -7,7 +8,7 @@ use tokio::time::timeout;
 
 use super::*;
 
-/// Time limit for events that must happen.
+/// Timeout for events that must happen.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn listen(connections_max: usize, first_request_timeout: Duration) -> (Listener, SocketAddr) {
@@ -20,7 +21,7 @@ fn listen(connections_max: usize, first_request_timeout: Duration) -> (Listener,
     (listener, address)
 }
 
-/// Accepts until the returned guard is dropped.
+/// Accepts connections until the returned guard is dropped.
 fn serve(listener: Listener) -> tokio_util::sync::DropGuard {
     let stop = CancellationToken::new();
     let stopped = stop.clone();
@@ -47,28 +48,36 @@ async fn connect(address: SocketAddr) -> TcpStream {
 async fn round_trip(stream: &mut TcpStream, byte: u8) {
     stream.write_u8(byte).await.unwrap();
     let response = timeout(TIMEOUT, stream.read_u8()).await;
-    assert_eq!(response.expect("an answer in time").unwrap(), byte);
+    assert_eq!(
+        response.expect("timed out waiting for the echo").unwrap(),
+        byte
+    );
 }
 
 async fn assert_closed(mut stream: TcpStream) {
     let result = timeout(TIMEOUT, stream.read_u8()).await;
-    assert!(result.expect("it is closed").is_err());
+    assert!(result.expect("the connection should be closed").is_err());
 }
 
-/// Goal: many clients can connect while the node is busy. (When 1,000 clients connected at once, only 129 succeeded at
-/// first.) Method: more connections than the usual backlog of 128, none of which is accepted. A connection beyond the
-/// backlog would wait until the time limit.
+/// Many clients can connect while the node is busy. (Regression: of 1,000 simultaneous connects,
+/// only 129 succeeded on the first try.) The test opens more connections than the usual backlog of
+/// 128 and accepts none, so any that overflowed the backlog would time out.
 #[tokio::test]
 async fn backlog_holds_hundreds_of_connections() {
     const WAITING: usize = 200;
     let (_listener, address) = listen(1, TIMEOUT);
     let connect = |_| std::net::TcpStream::connect_timeout(&address, TIMEOUT);
     let waiting: io::Result<Vec<_>> = (0..WAITING).map(connect).collect();
-    assert_eq!(waiting.expect("room for all").len(), WAITING);
+    assert_eq!(
+        waiting
+            .expect("the backlog should hold all connections")
+            .len(),
+        WAITING
+    );
 }
 
-/// Goal: a connection that makes no valid request in time is closed. Method: one connection sends nothing, one sends
-/// invalid bytes, and one, older than both, makes a valid request.
+/// A connection that makes no valid request in time is closed, whether it sends nothing or invalid
+/// bytes. An older connection that made a valid request stays open.
 #[tokio::test]
 async fn closes_connection_without_valid_request() {
     let (listener, address) = listen(10, Duration::from_secs(1));
@@ -83,8 +92,8 @@ async fn closes_connection_without_valid_request() {
     round_trip(&mut active, b'x').await;
 }
 
-/// Goal: at the maximum, a connection that has logged in stays, and a new one replaces one that has not logged in. When
-/// all have logged in, the new one is closed. The maximum is never exceeded.
+/// At the limit, a new connection evicts one that has not logged in, never one that has. If all
+/// have logged in, the new connection is closed. The limit is never exceeded.
 #[tokio::test]
 async fn pinned_connections_are_not_evicted_at_limit() {
     let (listener, address) = listen(2, TIMEOUT);
@@ -102,7 +111,7 @@ async fn pinned_connections_are_not_evicted_at_limit() {
     round_trip(&mut new, b'x').await;
     assert_eq!(admission.connections.lock().open, 2);
     drop(new);
-    // There is room again as soon as the node has seen the end.
+    // Capacity is available again as soon as the node notices the close.
     let reconnect = async {
         while admission.connections.lock().open == 2 {
             tokio::task::yield_now().await;
@@ -111,7 +120,7 @@ async fn pinned_connections_are_not_evicted_at_limit() {
     };
     timeout(TIMEOUT, reconnect)
         .await
-        .expect("there is room again");
+        .expect("capacity should be available again");
 }
 
 #[tokio::test]
@@ -125,7 +134,10 @@ async fn connection_is_evictable_after_last_pin_is_dropped() {
         connections.tracker.eviction_candidate().is_some()
     };
     connection.record_login();
-    assert!(is_evictable(), "a login alone pins nothing");
+    assert!(
+        is_evictable(),
+        "a login alone should not pin the connection"
+    );
     let (first, second) = (connection.pin(), connection.pin());
     drop(first);
     assert!(!is_evictable());
@@ -133,8 +145,8 @@ async fn connection_is_evictable_after_last_pin_is_dropped() {
     assert!(is_evictable());
 }
 
-/// Goal: a stranger cannot keep parts of requests in the memory of a node. Method: a request whose rest never comes, and one with
-/// more bytes than a stranger may send. A client that logs in with its request gets more of both.
+/// An unauthenticated client cannot tie up a node's memory with a stalled or oversized request. A
+/// client that logs in with its request gets more time and more bytes.
 #[tokio::test(start_paused = true)]
 async fn unauthenticated_requests_are_limited_in_time_and_size() {
     use axum::body::{Body, Bytes};
@@ -173,7 +185,11 @@ async fn unauthenticated_requests_are_limited_in_time_and_size() {
         let service = request_service(routes.clone().into(), Arc::clone(&permit), None);
         let status = service.call(request).await.unwrap().status();
         let (_, client) = permit.client(&HeaderMap::new());
-        assert_eq!(client.bytes.load(Ordering::Relaxed), 0, "nothing is left");
+        assert_eq!(
+            client.bytes.load(Ordering::Relaxed),
+            0,
+            "all bytes should be released"
+        );
         status
     };
     let (short_delay, late) = (Duration::from_secs(20), Duration::from_secs(40));
@@ -226,7 +242,7 @@ async fn observed_address(proxies: Proxies, parts: &[&[u8]]) -> Option<String> {
     stream.write_all(&[*last, request].concat()).await.ok()?;
     let mut response = String::new();
     let read = timeout(TIMEOUT, stream.read_to_string(&mut response)).await;
-    read.expect("a response in time").ok()?;
+    read.expect("timed out waiting for the response").ok()?;
     let (head, body) = response.split_once("\r\n\r\n")?;
     head.contains(" 200 ").then(|| body.to_owned())
 }
@@ -277,8 +293,8 @@ async fn accepts_only_configured_header_from_trusted_proxy() {
     }
 }
 
-/// Goal: a client that floods a port through a proxy loses its own connections, not older ones of
-/// other clients.
+/// A client that floods a port through a proxy loses its own connections, not the older connections
+/// of other clients.
 #[tokio::test]
 async fn proxied_flood_evicts_only_its_own_connections() {
     let (listener, address) = listen(3, TIMEOUT);
@@ -300,8 +316,8 @@ async fn proxied_flood_evicts_only_its_own_connections() {
     assert_closed(first).await;
 }
 
-/// Goal: clients on one connection of an HTTP proxy share neither a login nor a quota. Method:
-/// responses that stay open, from a client that logs in and from two that do not.
+/// Clients that share an HTTP proxy's connection share neither a login nor a quota. The test holds
+/// responses open for one client that logs in and two that do not.
 #[tokio::test]
 async fn clients_on_one_proxy_connection_are_limited_separately() {
     use axum::body::Body;

@@ -1,9 +1,10 @@
-//! Connections that are not pinned: how long they may be silent, and which one is closed to make room.
+//! Idle timeouts and eviction order for unpinned connections.
 //!
-//! The network with the most anonymous connections loses one. So no network can take the room of others, while
-//! thousands of clients behind one proxy may use all free room. Within a network, a silent connection is closed first,
-//! then the oldest one, so that a flood of silent connections does not interrupt a login. The same order decides
-//! between networks with equally many connections.
+//! The victim comes from the network with the most unpinned connections. No network can crowd out
+//! the others, yet thousands of clients behind one proxy can use all free capacity. Within a
+//! network, silent connections (those without a valid request) are evicted first, then the oldest,
+//! so that a flood of silent connections does not interrupt a login. The same order breaks ties
+//! between networks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,32 +16,35 @@ use tokio::time::Instant;
 
 use super::network_of;
 
-/// A provider gives most customers an IPv6 prefix of this length, or an IPv4 address.
+/// Length of the IPv6 prefix that ISPs assign to most customers, the equivalent of one IPv4
+/// address.
 pub(super) const NETWORK_BITS: u32 = 64;
 
-/// A connection that has made a valid request is closed when it makes no further one for this long. It may hold answers without an
-/// end, or read slowly. A phone in a bad network gets the chat for browsers within this time.
+/// Idle timeout for a connection that has made a valid request. Such a connection may hold
+/// responses open indefinitely or read slowly. This is long enough for a phone on a poor network to
+/// load the web app.
 const IDLE_MAX: Duration = Duration::from_secs(300);
 
-/// The number of a network's connections, the one to close first, and the network.
+/// A network's connection count, its first connection to evict, and the network itself.
 type NetworkRank = (usize, Reverse<(bool, u64)>, IpAddr);
 
-/// All anonymous connections of one port.
+/// Tracks the connections of one port for idle timeouts and eviction.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionTracker {
     connections: BTreeMap<u64, Connection>,
-    /// The pinned connections with their numbers of pins. They are not in the other tables.
+    /// Pinned connections and their pin counts. They are absent from the other tables.
     pinned: BTreeMap<u64, (u32, Connection)>,
-    /// The connections of each network: whether each has made a valid request, and its id. Ids rise with time.
+    /// Each network's connections, as pairs of whether it has made a valid request and its id. Ids
+    /// increase over time.
     networks: BTreeMap<IpAddr, BTreeSet<(bool, u64)>>,
-    /// The networks by their number of connections.
+    /// Networks ordered by connection count.
     ranking: BTreeSet<NetworkRank>,
 }
 
 #[derive(Debug)]
 struct Connection {
     network: IpAddr,
-    /// When it was accepted, or made its last valid request.
+    /// Time of the accept or of the last valid request.
     last_active: Instant,
     has_made_request: bool,
     /// Set as soon as the task is spawned.
@@ -59,7 +63,7 @@ impl ConnectionTracker {
         self.connections.insert(id, connection);
     }
 
-    /// Forgets a connection that is closed, or is about to be.
+    /// Removes a connection that is closed or about to be.
     pub(super) fn remove(&mut self, id: u64) -> Option<AbortHandle> {
         self.pinned.remove(&id);
         self.take(id)?.task
@@ -122,13 +126,14 @@ impl ConnectionTracker {
         }
     }
 
-    /// The connection to close when there is no room.
+    /// Returns the connection to evict when the port is at capacity.
     pub(super) fn eviction_candidate(&self) -> Option<u64> {
         let (_, Reverse((_, id)), _) = self.ranking.last()?;
         Some(*id)
     }
 
-    /// The connections whose first valid request has not come within this time, or whose next one not within [`IDLE_MAX`].
+    /// Returns the connections that made no first valid request within `first_request_timeout`, or
+    /// no further one within [`IDLE_MAX`].
     pub(super) fn idle_connections(&self, first_request_timeout: Duration) -> Vec<u64> {
         let is_idle = |connection: &Connection| {
             let timeout = if connection.has_made_request {
@@ -171,10 +176,10 @@ mod tests {
     use super::*;
 
     fn address(text: &str) -> IpAddr {
-        text.parse().expect("an address")
+        text.parse().expect("valid address")
     }
 
-    /// Removes all connections in the order in which they would be closed.
+    /// Removes all connections and returns them in eviction order.
     fn eviction_order(mut tracker: ConnectionTracker) -> Vec<u64> {
         std::iter::from_fn(|| {
             let id = tracker.eviction_candidate()?;
@@ -187,7 +192,7 @@ mod tests {
     #[tokio::test]
     async fn evicts_from_network_with_most_connections() {
         let mut tracker = ConnectionTracker::default();
-        // Three addresses of one IPv6 network.
+        // Three addresses in the same IPv6 network.
         let flood = ["2001:db8::1", "2001:db8::2", "2001:db8::3"];
         let others = ["192.0.2.1", "::ffff:192.0.2.2"];
         for (id, text) in (0..).zip(others.iter().chain(&flood)) {
@@ -208,8 +213,8 @@ mod tests {
         assert_eq!(eviction_order(tracker), [1, 3, 0, 2]);
     }
 
-    /// Regression: between networks of the same size, the one with the highest address lost a connection, for instance
-    /// a health probe's.
+    /// Regression: among networks of equal size, the one with the highest address lost a
+    /// connection, such as a health probe's.
     #[tokio::test]
     async fn evicts_silent_connection_when_networks_tie() {
         let mut tracker = ConnectionTracker::default();
@@ -238,7 +243,7 @@ mod tests {
         assert_eq!(
             tracker.idle_connections(TIMEOUT),
             [0],
-            "it asks for nothing more"
+            "connection 0 made no further request"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! The serving side of one open link. Each call runs in its own task; answers and pushes share one stream.
+//! Server side of an open link. Each call runs in its own task; responses and pushes share one
+//! stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,12 +22,12 @@ use super::credits::{Credits, Permit};
 use super::frames::{Credit, FrameQueue, GaugeGuard, QueuedMessage, encoded_len};
 use super::{Lane, LinkId, LinkLimits, MESSAGE_BYTES_MAX, Service};
 
-/// The longest time that a call may run, whatever its deadline says.
+/// Maximum time that a call may run, regardless of its deadline.
 const DEADLINE_MAX: Duration = Duration::from_secs(600);
 /// Retry delay for a caller that has too many open calls.
 const OVERLOADED_RETRY_MS: u64 = 50;
 
-/// One open link at the node that was called. Cheap to clone.
+/// The called node's end of an open link. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Callee {
     from: NodeId,
@@ -35,14 +36,15 @@ pub(super) struct Callee {
     outgoing: mpsc::UnboundedSender<QueuedMessage>,
     pushes: mpsc::UnboundedSender<Push>,
     credits: Arc<Credits>,
-    /// Attachments that are not answered yet. The value is true once the caller has detached.
+    /// Attach requests that are still pending. The value is true once the caller has detached.
     attaching: Arc<Mutex<BTreeMap<u64, bool>>>,
     closed: CancellationToken,
     served_calls: ::metrics::Gauge,
 }
 
 impl Callee {
-    /// A link from node `from`, and the frames to send back. `closed` ends both.
+    /// Creates a link from node `from`, and the queue of frames to send back. Canceling `closed`
+    /// ends both.
     pub(super) fn new(
         from: NodeId,
         lane: Lane,
@@ -51,10 +53,10 @@ impl Callee {
         limits: &LinkLimits,
         closed: CancellationToken,
     ) -> (Self, FrameQueue) {
-        // Bounded by `open_calls_max`: a reply holds its call's permit until it is sent. A rejection for too many
-        // calls has no permit here, but its caller holds one.
+        // Bounded by `open_calls_max`: a reply holds its call's permit until it is sent. An
+        // overload rejection holds no permit here, but its caller holds one.
         let (outgoing, queue) = mpsc::unbounded_channel();
-        // Bounded by the windows of the link's attachments, as many as each shard takes.
+        // Bounded by the windows of the link's attachments, whose number each shard limits.
         let (pushes, push_receiver) = mpsc::unbounded_channel();
         let frames = FrameQueue::new(queue, push_receiver, closed.clone(), limits);
         let callee = Self {
@@ -80,7 +82,7 @@ impl Callee {
         self.service.link_closed(self.link);
     }
 
-    /// Never waits: calls run in spawned tasks.
+    /// Handles a frame without blocking: calls run in spawned tasks.
     fn handle_frame(&self, frame: Frame) {
         for message in frame.messages {
             match message.message {
@@ -88,7 +90,7 @@ impl Callee {
                 Some(Kind::Grant(grant)) => self.service.grant(self.link, grant),
                 Some(Kind::Detach(detach)) => self.handle_detach(detach),
                 _ => {
-                    tracing::debug!(node = %self.from, "the calling node sent a message that only the called node may send")
+                    tracing::debug!(node = %self.from, "caller sent a message that only the callee may send")
                 }
             }
         }
@@ -97,7 +99,7 @@ impl Callee {
     fn handle_call(&self, call: Call) {
         let request = call.request.unwrap_or_default();
         let Some(credit) = self.credits.try_acquire(&request) else {
-            // Bounded too: the caller holds a permit for this call.
+            // Also bounded: the caller holds a permit for this call.
             return self.reply(call.id, overloaded(), Credit::NoPermit);
         };
         let deadline = Duration::from_millis(call.deadline_ms.into()).min(DEADLINE_MAX);
@@ -124,14 +126,14 @@ impl Callee {
                 call.id,
                 failure(
                     Reason::Internal,
-                    "an unknown request: run the same version on every node",
+                    "unknown request: run the same version on every node",
                 ),
                 Credit::Reply(credit),
             ),
         }
     }
 
-    /// Sends the answer, or nothing after the deadline, because the caller has stopped waiting.
+    /// Sends the response, unless the deadline passes first and the caller has stopped waiting.
     async fn respond(
         &self,
         id: u64,
@@ -153,7 +155,7 @@ impl Callee {
         self.service.detach(self.link, detach);
     }
 
-    /// Ends a new attachment if the caller detached or the link closed while it was being made.
+    /// Ends a new attachment if the caller detached or the link closed while it was being created.
     fn finish_attach(&self, attachment_id: u64) {
         let detached = self
             .attaching
@@ -181,16 +183,16 @@ impl Callee {
         if encoded_len(&message) > MESSAGE_BYTES_MAX {
             message = reply(failure(
                 Reason::Internal,
-                "the answer is too large for a message",
+                "the response exceeds the maximum message size",
             ));
         }
-        // Fails only when the link has closed, which the caller notices itself.
+        // Fails only if the link has closed, which the caller detects on its own.
         let _ = self.outgoing.send(QueuedMessage { message, credit });
     }
 }
 
 fn overloaded() -> Response {
-    let mut response = failure(Reason::Overloaded, "too many calls are open on this link");
+    let mut response = failure(Reason::Overloaded, "too many open calls on this link");
     if let Some(ResponseKind::Failure(failure)) = &mut response.response {
         failure.retry_after_ms = OVERLOADED_RETRY_MS;
     }

@@ -1,4 +1,4 @@
-//! The calling side of one open link: the open calls and attachments, by number, until the link closes.
+//! Client side of an open link. Tracks open calls and attachments by id until the link closes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,19 +17,20 @@ use super::credits::Permit;
 use super::frames::{Credit, FrameQueue, GaugeGuard, QueuedMessage, encoded_len};
 use super::{Error, LinkLimits, MESSAGE_BYTES_MAX, PushSink};
 
-/// One open link at the node that calls.
+/// The calling node's end of an open link.
 #[derive(Debug)]
 pub(super) struct Caller {
     node: NodeId,
     outgoing: mpsc::UnboundedSender<QueuedMessage>,
-    /// `None` once the link has closed, so that no call or attachment is added after the close has ended all of them.
+    /// `None` once the link has closed, so that no call or attachment can be added afterward.
     open: Mutex<Option<InFlight>>,
     closed: CancellationToken,
-    /// Grants and detaches that wait to be sent, over all links of the node.
+    /// Number of queued grants and detaches, across all of the node's links.
     pending_grants: ::metrics::Gauge,
 }
 
-/// Open calls and attachments. The maps are ordered, so that a closing link ends them in the same order every time.
+/// Open calls and attachments. The maps are ordered, so that closing a link ends them in a
+/// deterministic order.
 #[derive(Debug, Default)]
 struct InFlight {
     calls: BTreeMap<u64, oneshot::Sender<Response>>,
@@ -37,16 +38,16 @@ struct InFlight {
 }
 
 impl Caller {
-    /// A link to `node`, and the frames to send. `closed` ends both.
+    /// Creates a link to `node`, and the queue of frames to send. Canceling `closed` ends both.
     pub(super) fn new(
         node: NodeId,
         limits: &LinkLimits,
         closed: CancellationToken,
     ) -> (Arc<Self>, FrameQueue) {
-        // Bounded by `open_calls_max`, because each call holds a permit. Grants and detaches are bounded by the
-        // pushes and attachments that they answer.
+        // Bounded by `open_calls_max`, because each call holds a permit. Grants and detaches are
+        // bounded by the pushes and attachments that they refer to.
         let (outgoing, queue) = mpsc::unbounded_channel();
-        // Bounded by 0: only the serving side pushes.
+        // Bounded by 0: only the callee pushes.
         let (_, pushes) = mpsc::unbounded_channel();
         let frames = FrameQueue::new(queue, pushes, closed.clone(), limits);
         let caller = Self {
@@ -59,7 +60,7 @@ impl Caller {
         (Arc::new(caller), frames)
     }
 
-    /// Calls and waits for the answer, at most until the deadline.
+    /// Sends a call and waits for the response until the deadline.
     pub(super) async fn call(
         &self,
         id: u64,
@@ -76,8 +77,8 @@ impl Caller {
             return Err(Error::TooLarge(self.node));
         }
         let (reply, response_receiver) = oneshot::channel();
-        // The message is sent only while this `Arc` lives. It is dropped with this future, so a caller that stops
-        // waiting also cancels the message.
+        // The message is sent only while this `Arc` is alive. It is dropped with this future, so a
+        // caller that stops waiting also cancels the message.
         let credit = Arc::new(credit);
         let _open_call = self.open_call(id, reply)?;
         self.send(call, Credit::Call(Arc::clone(&credit)));
@@ -88,7 +89,7 @@ impl Caller {
         }
     }
 
-    /// Sends the pushes of an attachment to `pushes` from now on. Dropping the returned guard undoes this, unless
+    /// Routes an attachment's pushes to `pushes`. Dropping the returned guard undoes this, unless
     /// [`OpenAttachment::keep`] was called.
     pub(super) fn open_attachment(
         self: &Arc<Self>,
@@ -104,7 +105,7 @@ impl Caller {
         })
     }
 
-    /// Ends an attachment here and tells the other side.
+    /// Ends an attachment locally and notifies the other side.
     pub(super) fn detach(&self, attachment_id: u64) {
         self.remove_attachment(attachment_id);
         self.send_counted(Kind::Detach(Detach {
@@ -123,18 +124,18 @@ impl Caller {
     }
 
     pub(super) fn send(&self, message: Kind, credit: Credit) {
-        // Fails only when the link has closed, and then no caller waits for the message.
+        // Fails only if the link has closed, in which case no caller is waiting for the message.
         let _ = self.outgoing.send(QueuedMessage { message, credit });
     }
 
-    /// Handles a frame from the other side. Never waits.
+    /// Handles a frame from the other side without blocking.
     pub(super) fn handle_frame(&self, frame: Frame) {
         for message in frame.messages {
             match message.message {
                 Some(Kind::Reply(reply)) => self.handle_reply(reply),
                 Some(Kind::Push(push)) => self.handle_push(push),
                 _ => {
-                    tracing::debug!(node = %self.node, "the called node sent a message that only the calling node may send")
+                    tracing::debug!(node = %self.node, "callee sent a message that only the caller may send")
                 }
             }
         }
@@ -172,7 +173,7 @@ impl Caller {
     fn handle_push(&self, push: Push) {
         let attachment_id = push.attachment;
         let is_last = matches!(push.push, Some(PushKind::Ended(_)));
-        // A late push of an attachment that has ended is dropped.
+        // Drop late pushes for an attachment that has ended.
         let Some(sink) = self.with_open(|open| open.attachments.get(&attachment_id).cloned())
         else {
             return;
@@ -188,13 +189,14 @@ impl Caller {
         drop(self.with_open(|open| open.attachments.remove(&attachment_id)));
     }
 
-    /// Runs `look` under the lock. Its result is returned, so that the caller drops it outside the lock.
+    /// Runs `operation` under the lock and returns its result, so that the caller drops the result
+    /// outside the lock.
     fn with_open<T>(&self, operation: impl FnOnce(&mut InFlight) -> Option<T>) -> Option<T> {
         self.open.lock().as_mut().and_then(operation)
     }
 }
 
-/// Removes a call from the link on drop, so also when the caller stops waiting.
+/// Guard that removes a call from the link on drop, including when the caller stops waiting.
 struct OpenCall<'a> {
     caller: &'a Caller,
     id: u64,
@@ -206,14 +208,15 @@ impl Drop for OpenCall<'_> {
     }
 }
 
-/// An attachment that is ended on drop, because its caller stopped waiting or the node rejected it.
+/// Guard that ends an attachment on drop, for when the caller stops waiting or the node rejects it.
 pub(super) struct OpenAttachment {
     caller: Option<Arc<Caller>>,
     attachment_id: u64,
 }
 
 impl OpenAttachment {
-    /// The node accepted the attachment: keep it until it is detached, the other side ends it, or the link closes.
+    /// Keeps an accepted attachment open until it is detached, the other side ends it, or the link
+    /// closes.
     pub(super) fn keep(mut self) {
         self.caller = None;
     }

@@ -1,9 +1,9 @@
-//! Limits the open calls of one link, at the caller and at the called node.
+//! Limits the open calls on one link, at both the caller and the callee.
 //!
-//! [`LinkLimits::open_calls_max`](super::LinkLimits) bounds all calls. One eighth is reserved for calls between the nodes
-//! themselves, above all Raft entries; clients' requests cannot use it. Of the rest, requests to one shard may use at most as
-//! many calls as they leave free for other shards. So shards that do not answer never use up all calls, however many such shards
-//! there are.
+//! [`LinkLimits::open_calls_max`](super::LinkLimits) caps all calls. One eighth is reserved for
+//! node-to-node calls, mainly Raft entries; client requests cannot use it. Of the rest, requests to
+//! one shard may use at most as many calls as they leave free for other shards. Unresponsive shards
+//! therefore never exhaust the link, however many there are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use roost_proto::peer::Request;
 use roost_proto::peer::request::Request as RequestKind;
 
-/// The calls of one link.
+/// Call quota of one link.
 #[derive(Debug)]
 pub(super) struct Credits {
     max: usize,
@@ -23,13 +23,13 @@ pub(super) struct Credits {
 #[derive(Debug, Default)]
 struct Usage {
     calls: usize,
-    /// How many of the calls are requests to shards.
+    /// Number of open calls that are shard requests.
     requests: usize,
-    /// Open requests of each shard that has any.
+    /// Number of open requests per shard, omitting shards with none.
     shards: BTreeMap<u32, usize>,
 }
 
-/// Permission for one open call, given back on drop.
+/// Permit for one open call, released on drop.
 #[derive(Debug)]
 pub(super) struct Permit {
     credits: Arc<Credits>,
@@ -45,7 +45,7 @@ impl Credits {
         })
     }
 
-    /// Returns a permit for this request, or `None` at the bound.
+    /// Returns a permit for this request, or `None` at the limit.
     pub(super) fn try_acquire(self: &Arc<Self>, request: &Request) -> Option<Permit> {
         let shard = match &request.request {
             Some(RequestKind::Shard(request)) => Some(request.shard),

@@ -1,9 +1,11 @@
-//! The messages that wait to be sent on one stream, and how they are packed into frames.
+//! Outgoing message queue of one stream, which batches messages into frames.
 //!
-//! When the stream can take more, all waiting messages leave as one frame, bounded in messages and bytes. Under load a frame
-//! holds hundreds of messages; on an idle link a single message leaves at once. The queue has no bound of its own, because each
-//! message in it is bounded elsewhere: a call by the caller's permit and a reply by the called node's, both held until the
-//! message is sent; a push by the window that its session granted; a grant or detach by the push or attachment that it answers.
+//! When the stream is ready, all queued messages are sent as one frame, limited in count and bytes.
+//! Under load a frame holds hundreds of messages; on an idle link a single message is sent
+//! immediately. The queue has no limit of its own, because every message in it is bounded
+//! elsewhere: a call by the caller's permit and a reply by the callee's, both held until the
+//! message is sent; a push by the window that its session granted; and a grant or detach by the
+//! push or attachment that it refers to.
 
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
@@ -21,28 +23,28 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use super::LinkLimits;
 use super::credits::Permit;
 
-/// A message that waits to be sent, with the permit that bounds it.
+/// A queued message and the credit that limits it.
 #[derive(Debug)]
 pub(super) struct QueuedMessage {
     pub(super) message: Kind,
     pub(super) credit: Credit,
 }
 
-/// What bounds a message in the queue. It is dropped when the message is sent.
+/// The resource that limits a queued message. It is released when the message is sent.
 #[derive(Debug)]
 pub(super) enum Credit {
-    /// The caller's permit, shared with the call that waits for the answer. If the caller has stopped waiting, the
-    /// message is not sent.
+    /// The caller's permit, shared with the call that awaits the response. If the caller has
+    /// stopped waiting, the message is not sent.
     Call(Arc<Permit>),
-    /// The called node's permit, held from the call's arrival until its answer is sent.
-    Reply(#[allow(dead_code, reason = "held for its drop")] Permit),
-    /// No permit: bounded by the message that it answers, or by the session's window.
+    /// The callee's permit, held from the call's arrival until its response is sent.
+    Reply(#[allow(dead_code, reason = "released on drop")] Permit),
+    /// No permit: bounded by the message that it responds to, or by the session's window.
     NoPermit,
-    /// Like [`Credit::Covered`], and counted in a gauge.
-    Counted(#[allow(dead_code, reason = "held for its drop")] GaugeGuard),
+    /// Like [`Credit::NoPermit`], but counted in a gauge.
+    Counted(#[allow(dead_code, reason = "released on drop")] GaugeGuard),
 }
 
-/// Adds one to a gauge until it is dropped.
+/// Increments a gauge until dropped.
 #[derive(Debug)]
 pub(super) struct GaugeGuard(::metrics::Gauge);
 
@@ -65,15 +67,16 @@ impl QueuedMessage {
     }
 }
 
-/// The sending side of one stream; [`Dial`](super::Dial) carries it to the other node. It ends when the link closes.
+/// The sending side of one stream, which [`Dial`](super::Dial) forwards to the other node. It ends
+/// when the link closes.
 #[derive(Debug)]
 pub struct FrameQueue {
     queue: mpsc::UnboundedReceiver<QueuedMessage>,
     pushes: mpsc::UnboundedReceiver<Push>,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// Messages taken from the queues and not yet in a frame: at most twice `messages_max`.
+    /// Messages dequeued but not yet framed: at most twice `messages_max`.
     buffered: VecDeque<QueuedMessage>,
-    /// Whether other tasks were allowed to run since the first message came.
+    /// Whether this task has yielded since the first message arrived.
     has_yielded: bool,
     messages_max: usize,
     bytes_max: usize,
@@ -101,15 +104,16 @@ impl FrameQueue {
         }
     }
 
-    /// Takes the waiting messages. Returns true if there are any, false when no more will come.
+    /// Moves queued messages into the buffer. Returns true if there are any, and false once the
+    /// queue has closed.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         let mut queued = Vec::new();
         let mut pushes = Vec::new();
         let queue = self
             .queue
             .poll_recv_many(cx, &mut queued, self.messages_max);
-        // Both queues are polled each time, so that neither starves the other. The stream ends with `queue`; a closed
-        // `pushes` does not end it.
+        // Both queues are polled each time, so that neither starves the other. The stream ends with
+        // `queue`; a closed `pushes` does not end it.
         let _ = self
             .pushes
             .poll_recv_many(cx, &mut pushes, self.messages_max);
@@ -126,7 +130,8 @@ impl FrameQueue {
         }
     }
 
-    /// The next frame from the taken messages, or `None` if all of them were abandoned.
+    /// Builds the next frame from the buffered messages. Returns `None` if all of them were
+    /// abandoned.
     fn build_frame(&mut self) -> Option<Frame> {
         let mut messages = Vec::new();
         let mut bytes = 0;
@@ -166,10 +171,11 @@ impl Stream for FrameQueue {
             if this.buffered.is_empty() && !ready!(this.poll_fill(cx)) {
                 return Poll::Ready(None);
             }
-            // Yield once, because other tasks may also have messages to send. Under load a frame then holds many
-            // messages; on an idle link nothing is lost.
+            // Yield once, because other tasks may also have messages to send. Under load this
+            // batches many messages per frame; on an idle link it costs nothing.
             if !std::mem::replace(&mut this.has_yielded, true) {
-                // `yield_now` puts this task behind all runnable tasks. A plain wake-up would put it in front of them.
+                // `yield_now` schedules this task after all runnable tasks. A plain wake would
+                // schedule it before them.
                 let _ = pin!(tokio::task::yield_now()).poll(cx);
                 return Poll::Pending;
             }
@@ -182,9 +188,9 @@ impl Stream for FrameQueue {
     }
 }
 
-/// Size of a message within a frame in bytes, with its tag and length.
+/// Returns the size of a message within a frame in bytes, including its tag and length.
 pub(super) fn encoded_len(message: &Kind) -> usize {
-    /// A tag and a length, for the message in its frame and for the kind in its message.
+    /// Two tags and lengths: one for the message in its frame, and one for the kind in its message.
     const OVERHEAD_BYTES: usize = 12;
     let kind = match message {
         Kind::Call(call) => call.encoded_len(),

@@ -1,4 +1,4 @@
-//! The frames that this module reads from other nodes, for the package `fuzz`.
+//! Entry point for the `fuzz` package: frames received from other nodes.
 
 use std::sync::Arc;
 
@@ -13,10 +13,11 @@ use super::caller::Caller;
 use super::frames::encoded_len;
 use super::{Lane, LinkId, LinkLimits, Service};
 
-/// Receives a frame at both ends of a link, where one attachment is open, and returns the answers that are ready at once.
+/// Feeds a frame to both ends of a link that has one open attachment, and returns the responses
+/// that are immediately ready.
 ///
 /// # Panics
-/// When a message is larger in a frame than the sender of frames assumes.
+/// Panics if a framed message is larger than the sender estimates.
 pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
     for Message { message } in frame.messages.iter().cloned() {
         let estimated_len = message.as_ref().map_or(usize::MAX, encoded_len);
@@ -25,7 +26,7 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
         };
         assert!(
             single.encoded_len() <= estimated_len,
-            "the frame is too large"
+            "the frame is larger than estimated"
         );
     }
     let (node, limits, closed) = (
@@ -34,7 +35,7 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
         CancellationToken::new(),
     );
     let (caller, _calls) = Caller::new(node, &limits, closed.clone());
-    // Bounded by the messages of the frame.
+    // Bounded by the number of messages in the frame.
     let (pushes, _pushed) = futures::channel::mpsc::unbounded();
     let attachment = caller.open_attachment(1, pushes);
     caller.handle_frame(frame.clone());
@@ -42,7 +43,7 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
 
     let link = LinkId(LinkId::FIRST_REMOTE);
     let (callee, responses) = Callee::new(node, Lane::Traffic, link, service, &limits, closed);
-    // The link stays open after the frame, until every task has had a turn.
+    // Keep the link open after the frame until every task has had a chance to run.
     let (close, close_signal) = futures::channel::oneshot::channel::<()>();
     let frames = stream::iter([frame]).chain(stream::once(close_signal).filter_map(async |_| None));
     let running = tokio::spawn(callee.run(Box::pin(frames)));
@@ -51,6 +52,10 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
         tokio::task::yield_now().await;
     }
     drop(close);
-    running.await.expect("no frame may end the task of a link");
-    collecting.await.expect("no answer may end this task")
+    running
+        .await
+        .expect("no frame should crash the link's task");
+    collecting
+        .await
+        .expect("no response should crash the collector task")
 }

@@ -1,7 +1,9 @@
-//! Links over gRPC and TLS. Each node and lane has its own connection, so that no lane waits in another lane's socket.
+//! Links over gRPC and TLS. Each node and lane has its own connection, to avoid head-of-line
+//! blocking between lanes.
 //!
-//! HTTP/2 pings detect a dead node within `KEEP_ALIVE_INTERVAL` and `KEEP_ALIVE_TIMEOUT`; calls have their own,
-//! shorter deadlines. [`introduce`] needs no link, because nodes use it to find their cluster.
+//! HTTP/2 pings detect a dead node within `KEEP_ALIVE_INTERVAL` plus `KEEP_ALIVE_TIMEOUT`; calls
+//! have their own, shorter deadlines. [`introduce`] needs no link, because nodes use it to discover
+//! their cluster.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,35 +41,37 @@ use super::{
 };
 use crate::tls::cluster;
 
-/// Metadata that opens a stream: the cluster's id.
+/// Stream metadata key for the cluster id.
 pub const CLUSTER_KEY: &str = "roost-cluster";
-/// Metadata that opens a stream: the sync count of the caller's store when its process opened it.
+/// Stream metadata key for the sync count of the caller's store at the time its process opened it.
 pub const STORE_KEY: &str = "roost-store-bin";
-/// Metadata that opens a stream: the last sync count that the caller knows of the wanted node's store.
+/// Stream metadata key for the caller's last known sync count of the target node's store.
 pub const LAST_KNOWN_KEY: &str = "roost-remembered-bin";
-/// Metadata that opens a stream: the caller's [`versions::PEER_WIRE`].
+/// Stream metadata key for the caller's [`versions::PEER_WIRE_VERSION`].
 pub const VERSION_KEY: &str = "roost-wire-version";
-/// Metadata that opens a stream: the oldest and the newest feature level that the caller understands.
+/// Stream metadata keys for the oldest and newest feature levels that the caller supports.
 pub const LEVEL_KEYS: [&str; 2] = ["roost-feature-level-min", "roost-feature-level"];
 
-/// HTTP/2 flow-control window of a stream: eight frames of usual size, so that a long round trip does not slow down a busy link.
+/// HTTP/2 flow-control window per stream: eight frames of the usual size, so that a long round trip
+/// does not throttle a busy link.
 pub(super) const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
-/// The known addresses (`host:port`) at which a node may listen for other nodes, the likeliest first.
+/// Returns a node's known peer addresses (`host:port`), most likely first.
 pub type Resolve = Arc<dyn Fn(NodeId) -> Vec<String> + Send + Sync>;
 
-/// Dials other nodes of one cluster.
+/// Dials the other nodes of a cluster.
 pub struct Dialer {
     cluster_id: String,
     tls: Arc<ClientConfig>,
     resolve: Resolve,
     sync_counts: Arc<SyncCounts>,
-    /// For each node and lane, the index of the address to try next. A failed attempt moves it to the node's next address.
+    /// Index of the address to try next, per node and lane. A failed attempt advances it.
     next_address: Mutex<BTreeMap<(NodeId, Lane), usize>>,
 }
 
 impl Dialer {
-    /// A dialer for a node of this cluster, with the node's settings for TLS. `resolve` gives the other nodes' addresses.
+    /// Creates a dialer for this cluster with the node's TLS configuration. `resolve` returns the
+    /// addresses of other nodes.
     #[must_use]
     pub fn new(
         cluster_id: String,
@@ -123,7 +127,7 @@ impl Dialer {
             }),
             Err(_) => Err(DialError::NoConnection {
                 address: address.to_owned(),
-                reason: format!("not open after {} ms", OPEN_TIMEOUT.as_millis()),
+                reason: format!("timed out after {} ms", OPEN_TIMEOUT.as_millis()),
             }),
         }
     }
@@ -150,7 +154,7 @@ impl Dialer {
             .boxed())
     }
 
-    /// Connects to a node. Another node may listen at its address by now, and is rejected.
+    /// Connects to `node`. Fails if a different node now listens at the address.
     pub(super) async fn connect(
         &self,
         address: &str,
@@ -163,11 +167,12 @@ impl Dialer {
         connect(&endpoint, &self.tls, address, Some(node)).await
     }
 
-    /// The request that opens a stream to the node `wanted`.
+    /// Builds the request that opens a stream to `target`.
     pub(super) fn open_request<S>(&self, target: NodeId, frames: S) -> Request<S> {
         let mut request = Request::new(frames);
         let metadata = request.metadata_mut();
-        // The id is hexadecimal digits and dashes, so the conversion succeeds. The other node rejects any other id.
+        // The id consists of hex digits and dashes, so the conversion succeeds. The other node
+        // rejects any other id.
         if let Ok(cluster) = MetadataValue::try_from(&self.cluster_id) {
             metadata.insert(CLUSTER_KEY, cluster);
         }
@@ -196,41 +201,41 @@ impl Dial for Dialer {
     }
 }
 
-/// The reason when two nodes do not accept each other's certificates.
+/// Error text for two nodes that do not accept each other's certificates.
 const TOKEN_MISMATCH: &str =
     "one of the two nodes does not accept the other's token (cluster.tokens)";
 
-/// Why an address gave no usable answer.
+/// Error for an address that returned no usable response.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// One of the two nodes does not accept the other's token.
     #[error("{address}: {TOKEN_MISMATCH}")]
     TokenMismatch {
-        /// The address that was dialled.
+        /// The dialed address.
         address: String,
     },
-    /// No connection, or no answer in time.
-    #[error("no answer from {address}: {reason}")]
+    /// The connection failed or timed out.
+    #[error("no response from {address}: {reason}")]
     NoConnection {
-        /// The address that was dialled.
+        /// The dialed address.
         address: String,
-        /// The transport's reason.
+        /// The transport error.
         reason: String,
     },
-    /// The address answered with an error.
-    #[error("{address} rejects: {reason}")]
+    /// The node at the address returned an error.
+    #[error("{address} rejected the request: {reason}")]
     Rejected {
-        /// The address that was dialled.
+        /// The dialed address.
         address: String,
-        /// The other node's reason.
+        /// The reason given by the other node.
         reason: String,
     },
 }
 
-/// Introduces this node to the node at an address, and returns that node's introduction.
+/// Introduces this node to the node at `address`, and returns that node's introduction.
 ///
 /// # Errors
-/// When there is no answer within `limit`, or the address is not a Roost node's.
+/// Fails if there is no response within `timeout`, or if the address is not that of a Roost node.
 pub async fn introduce(
     tls: &Arc<ClientConfig>,
     address: &str,
@@ -252,10 +257,10 @@ async fn with_timeout<T>(
 ) -> Result<T, ConnectError> {
     tokio::time::timeout(timeout, future)
         .await
-        .unwrap_or_else(|_| Err(no_connection(address, "no answer in time")))
+        .unwrap_or_else(|_| Err(no_connection(address, "timed out")))
 }
 
-/// The callers limit the time for the connection.
+/// Builds the endpoint for an address. Callers apply the connect timeout.
 fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| no_connection(address, error))?;
@@ -264,7 +269,7 @@ fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
         .initial_connection_window_size(WINDOW_BYTES))
 }
 
-/// Connects to the `wanted` node, or to any node of the cluster.
+/// Connects to `target`, or to any node of the cluster if it is `None`.
 async fn connect(
     endpoint: &Endpoint,
     tls: &Arc<ClientConfig>,
@@ -291,7 +296,7 @@ async fn connect(
         .max_encoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-/// Opens encrypted connections to one address.
+/// Opens TLS connections to one address.
 #[derive(Clone)]
 struct Connector {
     tls: TlsConnector,
@@ -314,18 +319,18 @@ impl Service<Uri> for Connector {
             let connecting = TcpStream::connect(&*connector.address);
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
             let stream = connected
-                .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the host is silent"))??;
+                .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connect timed out"))??;
             stream.set_nodelay(true)?;
             let mut stream = connector.tls.connect(connector.name, stream).await?;
-            // The caller's handshake ends before the called node checks the caller's certificate. Its first bytes, or an
-            // error, tell the result.
+            // The client's handshake completes before the server verifies the client certificate.
+            // The server's first bytes, or an error, reveal the result.
             stream.fill_buf().await?;
             Ok(TokioIo::new(stream))
         })
     }
 }
 
-/// Whether one end rejected the other's certificate, but not because of the node that it names.
+/// Whether either side rejected the other's certificate for a reason other than the node it names.
 fn is_token_mismatch(error: &(dyn std::error::Error + 'static)) -> bool {
     use AlertDescription::{BadCertificate, DecryptError, UnknownCA};
     use CertificateError::{NotValidForName, NotValidForNameContext};
@@ -345,15 +350,16 @@ fn is_token_mismatch(error: &(dyn std::error::Error + 'static)) -> bool {
     }
 }
 
-/// Logs the end of a link. A broken connection is normal; a frame that cannot be decoded, here or at the other node, is not.
+/// Logs the end of a link. A broken connection is normal; a frame that either node cannot decode is
+/// not.
 fn log_link_closed(node: NodeId, lane: Lane, status: &Status) {
     static MALFORMED_LOG: Throttle = Throttle::new();
     let lane = lane.as_str();
     if !is_malformed(status) {
-        tracing::debug!(%node, lane, %status, "link broke");
+        tracing::debug!(%node, lane, %status, "link closed");
     } else if let Some(links) = MALFORMED_LOG.record() {
         let code = status.code();
-        tracing::warn!(%node, lane, links, %code, "links ended because of a frame that cannot be decoded");
+        tracing::warn!(%node, lane, links, %code, "links closed because a frame cannot be decoded");
     }
 }
 
@@ -372,7 +378,7 @@ fn rejected(address: &str) -> impl Fn(Status) -> ConnectError {
     }
 }
 
-/// The transport's message is only "transport error". The cause is in the error's sources.
+/// Formats an error with its sources. The transport's own message is just "transport error".
 fn format_with_sources(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes

@@ -1,10 +1,11 @@
-//! The links of one node to all nodes, itself included. A link is opened at first use, kept open, and opened again when
-//! it breaks.
+//! A node's links to all nodes, including itself. A link is opened on first use, kept open, and
+//! reopened when it breaks.
 //!
-//! One task per node and lane dials and reads. While a link is dialled at first use or right after a break, calls wait
-//! in its queue, in order and within their deadlines. After a failed attempt, calls fail at once until an attempt
-//! succeeds, so that a dead node delays no caller. A node's calls to itself have the same bounds, but go straight to
-//! its own [`Service`]. Only its attachments to itself use a link, without a socket.
+//! One task per node and lane dials and reads. While a link is being dialed, on first use or right
+//! after a break, calls are queued in order, subject to their deadlines. After a failed attempt,
+//! calls fail fast until an attempt succeeds, so that a dead node delays no caller. A node's calls
+//! to itself have the same limits but go directly to its own [`Service`]. Only its attachments to
+//! itself use a link, one without a socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,8 +37,8 @@ use super::{AttachmentId, Error, Lane, LinkId, LinkLimits, Peers, PushSink, Serv
 
 /// Opens streams to other nodes.
 pub trait Dial: Send + Sync + 'static {
-    /// Opens one stream: sends `frames` to the node and returns the frames that the node sends. The returned stream
-    /// ends when the link breaks.
+    /// Opens one stream: sends `frames` to the node and returns the frames that the node sends. The
+    /// returned stream ends when the link breaks.
     fn dial(
         &self,
         node: NodeId,
@@ -46,26 +47,26 @@ pub trait Dial: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<BoxStream<'static, Frame>, DialError>>;
 }
 
-/// Why a stream could not be opened; the next attempt may succeed.
+/// Error for a stream that could not be opened. The next attempt may succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// No address of the node is known.
-    #[error("its address is not known")]
+    /// The node has no known address.
+    #[error("the node's address is unknown")]
     UnknownAddress,
-    /// No connection.
-    #[error("no connection to {address}: {reason}")]
+    /// The connection failed.
+    #[error("failed to connect to {address}: {reason}")]
     NoConnection {
-        /// The address that was dialled.
+        /// The dialed address.
         address: String,
-        /// The transport's reason.
+        /// The transport error.
         reason: String,
     },
-    /// The node at the address rejects the link.
-    #[error("{address} rejects the link: {reason}")]
+    /// The node at the address rejected the link.
+    #[error("{address} rejected the link: {reason}")]
     Rejected {
-        /// The address that was dialled.
+        /// The dialed address.
         address: String,
-        /// The other node's reason.
+        /// The reason given by the other node.
         reason: String,
     },
 }
@@ -79,10 +80,10 @@ struct Inner {
     limits: LinkLimits,
     dial: Arc<dyn Dial>,
     local_service: OnceLock<Arc<dyn Service>>,
-    /// One link for each node and lane that was ever called: at most three for each node of the cluster.
+    /// One link per node and lane that has ever been called: at most three per node in the cluster.
     links: Mutex<BTreeMap<(NodeId, Lane), Arc<Link>>>,
     next_id: AtomicU64,
-    /// See [`Peers::lost`].
+    /// See [`Peers::unreachable_nodes`].
     unreachable: watch::Sender<BTreeSet<NodeId>>,
     seed: u64,
     shutdown: CancellationToken,
@@ -96,7 +97,8 @@ struct Link {
 }
 
 impl Links {
-    /// The links of node `me`. `seed` seeds the jitter between attempts. Cancelling `shutdown` closes the links for good.
+    /// Creates the links of node `me`. `seed` seeds the backoff jitter. Canceling `shutdown` closes
+    /// the links permanently.
     #[must_use]
     pub fn new(
         me: NodeId,
@@ -118,7 +120,7 @@ impl Links {
         }))
     }
 
-    /// Sets the service that answers this node's calls to itself. Before this, such calls fail as
+    /// Sets the service that handles this node's calls to itself. Until then, such calls fail with
     /// [`Error::Unreachable`]. Only the first call has an effect.
     pub fn set_local_service(&self, service: Arc<dyn Service>) {
         let _ = self.0.local_service.set(service);
@@ -145,7 +147,7 @@ impl Links {
         Arc::clone(link)
     }
 
-    /// The open link, if there is one.
+    /// Returns the caller of the open link, if any.
     fn open_caller(&self, node: NodeId, lane: Lane) -> Option<Arc<Caller>> {
         let links = self.0.links.lock();
         links.get(&(node, lane))?.open.lock().clone()
@@ -155,7 +157,7 @@ impl Links {
         self.0.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Calls this node's own service, within the bounds of a link.
+    /// Calls this node's own service, subject to the limits of a link.
     async fn call_local(
         &self,
         service: &dyn Service,
@@ -177,7 +179,7 @@ impl Links {
         }
     }
 
-    /// Calls a node over its link. `opened` runs on the link before the request is sent.
+    /// Calls a node over its link. `setup` runs on the link before the request is sent.
     async fn call_over_link<T>(
         &self,
         node: NodeId,
@@ -273,7 +275,7 @@ impl Peers for Links {
 }
 
 impl Inner {
-    /// A link that is not dialled yet. Calls can already wait in it.
+    /// Creates a link that has not been dialed yet. Calls can already queue on it.
     fn new_caller(&self, node: NodeId) -> (Arc<Caller>, FrameQueue) {
         Caller::new(node, &self.limits, self.shutdown.child_token())
     }
@@ -317,7 +319,7 @@ impl Redialer {
         }
     }
 
-    /// Dials, reads until the link breaks, and dials again.
+    /// Dials, reads until the link breaks, and redials.
     async fn maintain(&self, mut caller: Arc<Caller>, mut frames: FrameQueue) {
         let mut backoff = Backoff::new(&self.inner, self.node, self.lane);
         loop {
@@ -336,7 +338,8 @@ impl Redialer {
                         (caller, frames) = (next, next_frames);
                         continue;
                     }
-                    // The link broke soon after it opened: back off here too, to avoid a tight loop.
+                    // The link broke soon after it opened: back off here too, to avoid a tight
+                    // loop.
                     self.publish(None);
                 }
                 Err(error) => {
@@ -344,7 +347,7 @@ impl Redialer {
                     // Logged only once until an attempt succeeds.
                     if self.publish(None).is_some() {
                         let (node, lane) = (self.node, self.lane.as_str());
-                        tracing::warn!(%node, lane, %error, "no link");
+                        tracing::warn!(%node, lane, %error, "failed to open a peer link");
                     }
                 }
             }
@@ -361,7 +364,7 @@ impl Redialer {
         }
     }
 
-    /// Notes whether the node is lost (see [`Peers::lost`]).
+    /// Records whether the node is unreachable (see [`Peers::unreachable_nodes`]).
     fn set_unreachable(&self, is_unreachable: bool) {
         if self.lane == Lane::Control {
             self.inner.unreachable.send_if_modified(|nodes| {
@@ -380,8 +383,8 @@ impl Redialer {
     }
 }
 
-/// Exponential back-off between attempts, up to `redial_max_ms`. Half of each wait is random, so that the nodes do not
-/// all dial a returning node at once.
+/// Exponential backoff between attempts, capped at `redial_max_ms`. Half of each delay is jitter,
+/// so that nodes do not all dial a returning node simultaneously.
 struct Backoff {
     next_ms: u64,
     min_ms: u64,

@@ -1,9 +1,10 @@
-//! A simulated network inside one process, on tokio's clock. A test can slow nodes down, cut them off in one direction,
-//! or crash them.
+//! Simulated in-process network that runs on tokio's clock. Tests can add latency, block traffic in
+//! one direction, or crash nodes.
 //!
-//! The links behave like real connections: messages on a link arrive in order, or the link breaks. A cut holds frames back.
-//! If it lasts longer than [`Network::BREAK_AFTER`], all links between the two nodes break, in both directions, as real
-//! links do when pings are not answered. With a paused clock, one thread and a fixed seed, every run is the same.
+//! Links behave like real connections: messages arrive in order, or the link breaks. A partition
+//! holds frames back. If it lasts longer than [`Network::BREAK_AFTER`], all links between the two
+//! nodes break in both directions, as real links do when pings time out. With a paused clock, a
+//! single thread and a fixed seed, runs are deterministic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -28,13 +29,14 @@ use super::{
     CONNECT_TIMEOUT, Dial, DialError, FrameQueue, Lane, LinkId, LinkLimits, Links, Service,
 };
 
-/// The network. Cheap to clone.
+/// The simulated network. Cheap to clone.
 #[derive(Clone)]
 pub struct Network(Arc<Inner>);
 
 struct Inner {
     state: Mutex<Topology>,
-    /// Wakes the held frames after a cut ends. It wakes them in order, which a reproducible simulation needs.
+    /// Releases held frames when a partition heals. It wakes waiters in order, which keeps the
+    /// simulation deterministic.
     healed: Notify,
     limits: LinkLimits,
 }
@@ -43,19 +45,19 @@ struct Topology {
     nodes: BTreeMap<NodeId, Arc<dyn Service>>,
     blocked: BTreeSet<(NodeId, NodeId)>,
     delay_ms: RangeInclusive<u64>,
-    /// The share of snapshot chunks that get a flipped bit, and the number of chunks that got one.
+    /// Fraction of snapshot chunks that get a flipped bit, and the number corrupted so far.
     bit_flips: (f64, u64),
-    /// Open links: the node that dialled, the node that was dialled, and the token that closes the link.
+    /// Open links: the dialing node, the dialed node, and the token that closes the link.
     links: Vec<(NodeId, NodeId, CancellationToken)>,
     next_link: u64,
     rng: SmallRng,
 }
 
 impl Network {
-    /// How long a cut lasts before links break. Real links break after unanswered pings.
+    /// Duration of a partition after which links break, like the ping timeout of real links.
     pub const BREAK_AFTER: Duration = Duration::from_millis(1500);
 
-    /// A network without nodes and without delay.
+    /// Creates a network with no nodes and no delay.
     #[must_use]
     pub fn new(seed: u64, limits: LinkLimits) -> Self {
         Self(Arc::new(Inner {
@@ -73,7 +75,8 @@ impl Network {
         }))
     }
 
-    /// The links of a node. [`Network::serve`] sets the service that answers other nodes.
+    /// Creates a node's links. [`Network::serve`] sets the service that handles requests from other
+    /// nodes.
     #[must_use]
     pub fn links(&self, me: NodeId, shutdown: CancellationToken) -> Links {
         let dialer = MemoryDialer {
@@ -84,34 +87,36 @@ impl Network {
         Links::new(me, self.0.limits, Arc::new(dialer), seed, shutdown)
     }
 
-    /// Makes a node reachable. Also needed after a crash.
+    /// Makes a node reachable. Must be called again after a crash.
     pub fn serve(&self, node: NodeId, service: Arc<dyn Service>) {
         self.0.state.lock().nodes.insert(node, service);
     }
 
-    /// Crashes a node: its links break at once, and no node reaches it until [`Network::serve`] is called again.
+    /// Crashes a node: its links break immediately, and it is unreachable until [`Network::serve`]
+    /// is called again.
     pub fn crash(&self, node: NodeId) {
         self.0.state.lock().nodes.remove(&node);
         self.break_links(|from, to| from == node || to == node);
     }
 
-    /// Delays every frame from now on by a random time in this range. Frames of a link stay in order.
+    /// Delays each subsequent frame by a random time in this range. Frames on a link stay in order.
     pub fn set_delay(&self, delay_ms: RangeInclusive<u64>) {
         self.0.state.lock().delay_ms = delay_ms;
     }
 
-    /// Flips a bit in this share of snapshot chunks from now on.
+    /// Flips a bit in this fraction of subsequent snapshot chunks.
     pub fn corrupt_snapshots(&self, fraction: f64) {
         self.0.state.lock().bit_flips.0 = fraction;
     }
 
-    /// How many chunks of snapshots arrived with a bit flipped.
+    /// Returns the number of snapshot chunks that arrived with a flipped bit.
     #[must_use]
     pub fn flipped_bits(&self) -> u64 {
         self.0.state.lock().bit_flips.1
     }
 
-    /// Holds back all frames from one node to the other until [`Network::heal`]. The other direction works until the links break.
+    /// Holds back all frames from one node to the other until [`Network::heal`]. The other
+    /// direction works until the links break.
     pub fn block(&self, from: NodeId, to: NodeId) {
         if !self.0.state.lock().blocked.insert((from, to)) {
             return;
@@ -128,19 +133,19 @@ impl Network {
         });
     }
 
-    /// Cuts both directions.
+    /// Blocks traffic in both directions.
     pub fn partition(&self, a: NodeId, b: NodeId) {
         self.block(a, b);
         self.block(b, a);
     }
 
-    /// Ends every cut.
+    /// Heals all partitions.
     pub fn heal(&self) {
         self.0.state.lock().blocked.clear();
         self.0.healed.notify_waiters();
     }
 
-    /// Breaks all links between two nodes once. The nodes may dial again at once.
+    /// Breaks all current links between two nodes. The nodes can redial immediately.
     pub fn reset(&self, a: NodeId, b: NodeId) {
         self.break_links(|from, to| (from, to) == (a, b) || (from, to) == (b, a));
     }
@@ -195,7 +200,7 @@ impl Network {
         .boxed()
     }
 
-    /// Takes frames as they are sent and gives each an arrival time, never before that of the previous frame.
+    /// Assigns each sent frame an arrival time, never earlier than that of the previous frame.
     fn schedule_arrivals(
         &self,
         mut frames: impl Stream<Item = Frame> + Send + Unpin + 'static,
@@ -232,7 +237,8 @@ impl Network {
 
     async fn wait_until_unblocked(&self, from: NodeId, to: NodeId) {
         loop {
-            // Registered before the check, so that a heal between the check and the wait is not missed.
+            // Registered before the check, so that a heal between the check and the wait is not
+            // missed.
             let healed = self.0.healed.notified();
             if !self.is_blocked(from, to) {
                 return;
@@ -259,13 +265,13 @@ impl MemoryDialer {
         tokio::time::sleep(network.random_delay() + network.random_delay()).await;
         if network.is_blocked(self.me, node) || network.is_blocked(node, self.me) {
             tokio::time::sleep(CONNECT_TIMEOUT).await;
-            return Err(no_connection(node, "cut off"));
+            return Err(no_connection(node, "network partitioned"));
         }
         let closed = CancellationToken::new();
         let (service, link) = {
             let mut state = network.0.state.lock();
             let service = state.nodes.get(&node).cloned();
-            let service = service.ok_or_else(|| no_connection(node, "not there"))?;
+            let service = service.ok_or_else(|| no_connection(node, "node is down"))?;
             let link = LinkId(state.next_link);
             state.next_link += 1;
             state.links.push((self.me, node, closed.clone()));
@@ -295,7 +301,7 @@ impl Dial for MemoryDialer {
     }
 }
 
-/// The snapshot chunk that a message carries, if any.
+/// Returns the snapshot chunk in a message, if any.
 fn snapshot_chunk(message: &mut Message) -> Option<&mut Bytes> {
     let Some(message::Message::Call(call)) = &mut message.message else {
         return None;

@@ -1,12 +1,14 @@
-//! Links between nodes: calls with deadlines, and pushes for attachments, over long-lived streams.
+//! Links between nodes: calls with deadlines and pushes for attachments, multiplexed over
+//! long-lived streams.
 //!
-//! The layers above use two traits: [`Peers`] sends requests to other nodes, and [`Service`] answers requests from
-//! them. [`Links`] implements [`Peers`] over any transport that implements [`Dial`]: [`grpc`] between real nodes,
-//! [`memory`] in tests that run a whole cluster in one thread.
+//! Higher layers use two traits: [`Peers`] sends requests to other nodes, and [`Service`] handles
+//! requests from them. [`Links`] implements [`Peers`] over any transport that implements [`Dial`]:
+//! [`grpc`] between real nodes, and [`memory`] in tests that run an entire cluster on one thread.
 //!
-//! Messages that one node sends to another on one lane arrive in order, or the link breaks. A broken link fails its open
-//! calls and ends its attachments at once. A call gets an answer or fails at its deadline. A link reads the next call
-//! without waiting for earlier ones, and every queue is bounded. Messages that wait to be sent leave together in one frame.
+//! Messages from one node to another on the same lane arrive in order, or the link breaks. A broken
+//! link immediately fails its open calls and ends its attachments. A call either gets a response or
+//! fails at its deadline. A link reads the next call without waiting for earlier ones, and every
+//! queue is bounded. Queued messages are batched into one frame.
 //!
 //! ```text
 //! Links -> Caller -> FrameQueue ~~ stream ~~> Callee -> Service
@@ -40,70 +42,76 @@ use roost_proto::peer::{
 };
 use tokio::sync::{mpsc, watch};
 
-/// Largest message, and so the largest frame, in either direction. A frame has at most [`LinkLimits::frame_bytes_max`], unless
-/// it holds one larger message. The largest message is an append of one proposal, which has 1 MiB, or a single larger command.
-/// The rest is room for the encoding.
+/// Maximum size of a message, and therefore of a frame, in either direction. A frame is limited to
+/// [`LinkLimits::frame_bytes_max`] unless it holds a single larger message. The largest message is
+/// an append of one proposal, which is 1 MiB or a single larger command. The rest is headroom for
+/// the encoding.
 pub const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Bounds of the links of a node. Every node uses the default; tests set others.
+/// Limits on a node's links. Every node uses the defaults; tests override them.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkLimits {
-    /// Open calls to one node on one stream, enforced by both nodes. Beyond it, callers get [`Error::Overloaded`]. One eighth is
-    /// reserved for calls that are not clients' requests. Requests to one shard may use at most as many calls as they leave
-    /// free for other shards.
+    /// Maximum number of open calls to one node on one stream, enforced by both nodes. Beyond it,
+    /// callers get [`Error::Overloaded`]. One eighth is reserved for calls other than client
+    /// requests. Requests to one shard may use at most as many calls as they leave free for other
+    /// shards.
     pub open_calls_max: usize,
-    /// Messages in one frame. Further ones go into the next.
+    /// Maximum number of messages per frame. The rest go into the next frame.
     pub frame_messages_max: usize,
-    /// Bytes in one frame, unless a single message is larger.
+    /// Maximum frame size in bytes, unless a single message is larger.
     pub frame_bytes_max: usize,
-    /// First back-off before a broken link is dialled again, in milliseconds. It doubles each time, with jitter.
+    /// Initial backoff before redialing a broken link, in milliseconds. It doubles with each
+    /// attempt, with jitter.
     pub redial_min_ms: u64,
-    /// Longest back-off before a broken link is dialled again, in milliseconds.
+    /// Maximum backoff before redialing a broken link, in milliseconds.
     pub redial_max_ms: u64,
 }
 
 impl Default for LinkLimits {
     fn default() -> Self {
         Self {
-            // Two shards whose queues of proposals are full have room.
+            // Enough for two shards with full proposal queues.
             open_calls_max: 8_192,
             frame_messages_max: 1_024,
-            // A larger frame would delay the messages behind it.
+            // A larger frame would delay the messages queued behind it.
             frame_bytes_max: 1 << 20,
-            // A process that restarts on the same host answers within tens of milliseconds.
+            // A process that restarts on the same host responds within tens of milliseconds.
             redial_min_ms: 20,
-            // Shorter than an election, so that a node that is back hears its leader before it looks for another.
+            // Shorter than the election timeout, so that a returning node is contacted by its
+            // leader before it starts an election.
             redial_max_ms: 250,
         }
     }
 }
 
-/// Time limit for the TCP connection to another node. A dead host delays the attempt at the node's next address by this time.
+/// Timeout for the TCP connect to another node. A dead host delays the attempt on the node's next
+/// address by this long.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time limit for opening a link. TCP, TLS and the first call take four round trips, also between continents.
+/// Timeout for opening a link. It covers four round trips (TCP, TLS and the first call), even
+/// between continents.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between pings on a link.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A link that answers no ping for this long is closed. A single lost ping does not close it.
+/// Time without a ping response after which a link is closed. A single lost ping does not close it.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The stream that carries a call. Each lane has its own stream, so that heartbeats do not wait behind log entries, nor
-/// entries behind snapshots.
+/// The stream that carries a call. Each lane has its own stream, so that heartbeats are not blocked
+/// by log entries, nor entries by snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// Heartbeats, votes, leadership transfers, clock readings.
     Control,
     /// Log entries, requests, deliveries.
     Traffic,
-    /// Snapshots, limited in rate.
+    /// Snapshots, which are rate-limited.
     Bulk,
 }
 
 impl Lane {
-    /// The lane's name in metrics and logs.
+    /// Returns the lane's name for metrics and logs.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -114,35 +122,37 @@ impl Lane {
     }
 }
 
-/// Why a call got no answer. The other node may have carried out the request.
+/// Error for a call that got no response. The other node may still have executed the request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// There is no link to the node, or the link broke.
-    #[error("node {0} cannot be reached")]
+    #[error("node {0} is unreachable")]
     Unreachable(NodeId),
     /// The deadline passed.
-    #[error("node {0} did not answer in time")]
+    #[error("node {0} did not respond in time")]
     TimedOut(NodeId),
     /// This node already has the maximum number of open calls to that node.
-    #[error("too many calls wait for node {0}")]
+    #[error("too many pending calls to node {0}")]
     Overloaded(NodeId),
-    /// The request is larger than [`MESSAGE_BYTES_MAX`]. This is a bug in the caller, and a retry fails again.
-    #[error("a request for node {0} is larger than {MESSAGE_BYTES_MAX} bytes")]
+    /// The request exceeds [`MESSAGE_BYTES_MAX`]. This is a bug in the caller, and retrying does
+    /// not help.
+    #[error("request for node {0} exceeds {MESSAGE_BYTES_MAX} bytes")]
     TooLarge(NodeId),
-    /// The other node answered with a failure and made no attachment. Only [`Peers::attach`] returns this error.
-    /// [`Peers::call`] returns a failure as a response.
-    #[error("node {0} made no attachment: {message}", message = .1.message)]
+    /// The other node responded with a failure and created no attachment. Only [`Peers::attach`]
+    /// returns this error; [`Peers::call`] returns a failure as a response.
+    #[error("failed to attach to node {0}: {message}", message = .1.message)]
     Failed(NodeId, Failure),
 }
 
-/// The channel that receives an attachment's pushes. It is bounded by the windows that the session granted for entries
-/// and for notices. When the link breaks, the sender is dropped and the receiver ends; the session then attaches again.
-/// Each session has one channel and most are idle, so this type is used because an empty channel holds no buffer.
+/// Channel for an attachment's pushes. It is bounded by the windows that the session granted for
+/// entries and notices. When the link breaks, the sender is dropped, the receiver ends, and the
+/// session reattaches. Each session has one channel and most are idle, so this uses a channel type
+/// that allocates no buffer while empty.
 pub type PushSink = futures::channel::mpsc::UnboundedSender<Push>;
 
 /// Sends requests to other nodes.
 pub trait Peers: Send + Sync + 'static {
-    /// Sends a request to a node and waits for the answer, at most until the deadline.
+    /// Sends a request to a node and waits for the response until the deadline.
     fn call(
         &self,
         node: NodeId,
@@ -151,9 +161,11 @@ pub trait Peers: Send + Sync + 'static {
         request: Request,
     ) -> BoxFuture<'_, Result<Response, Error>>;
 
-    /// Attaches at a node. Pushes go to `pushes` until the node rejects, [`Peers::detach`] is called, or the link breaks. The
-    /// implementation sets `request.attachment` to a number that is unique on the link, and returns it as the [`AttachmentId`].
-    /// A push may arrive before the answer. If no answer comes, or the caller drops the future, the attachment is ended again.
+    /// Creates an attachment on a node. Pushes go to `pushes` until the node rejects the
+    /// attachment, [`Peers::detach`] is called, or the link breaks. The implementation sets
+    /// `request.attachment` to a number that is unique on the link, and returns it as the
+    /// [`AttachmentId`]. A push may arrive before the response. If no response arrives or the
+    /// caller drops the future, the attachment is detached.
     fn attach(
         &self,
         node: NodeId,
@@ -162,15 +174,17 @@ pub trait Peers: Send + Sync + 'static {
         pushes: PushSink,
     ) -> BoxFuture<'_, Result<(AttachmentId, AttachResponse), Error>>;
 
-    /// Grants more room in an attachment's window. Best effort: a broken link ends the attachment anyway.
+    /// Extends an attachment's window. Best effort: a broken link ends the attachment anyway.
     fn grant(&self, node: NodeId, grant: Grant);
 
     /// Ends an attachment whose session has ended. Best effort, like [`Peers::grant`].
     fn detach(&self, node: NodeId, detach: Detach);
 
-    /// The nodes whose control link broke or never opened, and that could not be dialled since. If only the process died,
-    /// the node is listed at once, because its host resets the link and rejects new connections. If the host or the network
-    /// failed, the node is listed when a dial times out. A listed node is not certainly dead: it may still reach this one.
+    /// Watches the set of nodes whose control link broke or never opened, and that no dial has
+    /// reached since. If only the process died, the node is listed immediately, because its host
+    /// resets the link and refuses new connections. If the host or the network failed, the node is
+    /// listed when a dial times out. A listed node is not necessarily dead: it may still reach this
+    /// one.
     fn unreachable_nodes(&self) -> watch::Receiver<BTreeSet<NodeId>>;
 }
 
@@ -178,28 +192,30 @@ pub trait Peers: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AttachmentId(pub u64);
 
-/// Identifies an incoming link at the node that pushes over it. When the link breaks, [`Service::link_closed`] ends its
-/// attachments.
+/// Identifies an incoming link at the node that pushes over it. When the link breaks,
+/// [`Service::link_closed`] ends its attachments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 
 impl LinkId {
-    /// The first number for links from other nodes. Lower numbers are the node's links to itself.
+    /// First id for links from other nodes. Lower ids are the node's loopback links.
     const FIRST_REMOTE: u64 = 3;
 
-    /// The node's link to itself.
+    /// Returns the id of the node's link to itself on this lane.
     fn loopback(lane: Lane) -> Self {
         Self(lane as u64)
     }
 }
 
-/// The sending side of an incoming link: pushes for its attachments. Bounded by the credit that the sessions granted.
+/// The sending side of an incoming link: pushes for its attachments. Bounded by the credit that the
+/// sessions granted.
 pub type LinkPushes = mpsc::UnboundedSender<Push>;
 
-/// Answers requests from other nodes.
+/// Handles requests from other nodes.
 pub trait Service: Send + Sync + 'static {
-    /// Answers a request. Each request runs in its own task, so that a slow shard does not delay the others. Requests
-    /// of one link are *started* in the order they were sent. The future is dropped when the caller's deadline passes.
+    /// Handles a request. Each request runs in its own task, so that a slow shard does not delay
+    /// the others. Requests on one link are *started* in the order they were sent. The future is
+    /// dropped when the caller's deadline passes.
     fn call(&self, from: NodeId, request: Request) -> BoxFuture<'static, Response>;
 
     /// Like [`Service::call`], for an [`AttachRequest`]. The pushes go back over `link`.
@@ -211,12 +227,12 @@ pub trait Service: Send + Sync + 'static {
         request: AttachRequest,
     ) -> BoxFuture<'static, Response>;
 
-    /// Grants more room in an attachment's window.
+    /// Extends an attachment's window.
     fn grant(&self, link: LinkId, grant: Grant);
 
     /// Ends an attachment whose session has ended.
     fn detach(&self, link: LinkId, detach: Detach);
 
-    /// The link broke: ends all its attachments.
+    /// Ends all attachments of a link that has closed.
     fn link_closed(&self, link: LinkId);
 }

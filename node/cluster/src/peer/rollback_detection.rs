@@ -1,12 +1,14 @@
-//! Detects a store that was replaced by an old copy of itself, by counting syncs.
+//! Detects a store that was rolled back to an old copy of itself, by counting syncs.
 //!
-//! Each store counts its syncs, and a node syncs every vote and entry before it answers. Each node tells the others its
-//! count once a second. A new process begins with a sync of its own. If another node has already heard of that count,
-//! the store has lost votes or entries: a virtual machine was rolled back, an old backup was restored, or a disk
-//! reported a sync that it had not done. The nodes open no link to or from such a node, and it rebuilds itself. The
-//! count is also noted whenever a link opens, so that a process that lives for less than a second is remembered.
+//! Each store counts its syncs, and a node syncs every vote and entry before it responds. Each node
+//! reports its count to the others once per second. A new process starts with a sync of its own. If
+//! another node has already seen that count, the store has lost votes or entries: a virtual machine
+//! was rolled back, an old backup was restored, or a disk acknowledged a sync that it never
+//! performed. No link to or from such a node is opened, and it rebuilds itself. The count is also
+//! recorded whenever a link opens, which covers processes that run for less than a second.
 //!
-//! Only running nodes remember the newest counts. The meta shard keeps the count of each node's last start.
+//! Only running nodes have the latest counts. The meta shard stores each node's count as of its
+//! last start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,20 +19,21 @@ use roost_proto::storage::{Number, SyncCount};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Error, Store, value};
 
-/// The sync counts of this node's store, and the last known ones of the other nodes.
+/// The sync count of this node's store, and the last known counts of the other nodes.
 pub struct SyncCounts {
     store: Arc<dyn Store>,
     /// This node's count after the first sync of this process.
     at_open: SyncCount,
-    /// One count for each other node.
+    /// Last known count of each other node.
     others: Mutex<BTreeMap<NodeId, SyncCount>>,
 }
 
 impl SyncCounts {
-    /// For a process that has just opened this store. `id` is the store's number, `instance` the process's.
+    /// Creates the tracker for a process that has just opened `store`. `id` identifies the store
+    /// and `instance` the process.
     ///
     /// # Errors
-    /// Errors of the store.
+    /// Fails if the store cannot be read.
     pub fn new(id: u64, instance: u64, store: Arc<dyn Store>) -> Result<Self, Error> {
         let opened = SyncCount {
             store: id,
@@ -44,25 +47,26 @@ impl SyncCounts {
         })
     }
 
-    /// This node's count when the process opened the store. Other nodes check this one.
+    /// Returns this node's count when the process opened the store. Other nodes check this value.
     #[must_use]
     pub fn at_open(&self) -> SyncCount {
         self.at_open
     }
 
-    /// This node's current count. Other nodes remember this one.
+    /// Returns this node's current count. Other nodes record this value.
     #[must_use]
     pub fn current(&self) -> SyncCount {
-        // Errors are ignored here: damage to this row is detected at the next start.
+        // Errors are ignored: corruption of this row is detected on the next start.
         let last = last_sync(&*self.store).unwrap_or_default();
         SyncCount {
-            // The last sync may still be running: a sync writes its own number first.
+            // The last sync may still be in progress: a sync writes its own number first.
             syncs: last.saturating_sub(1),
             ..self.at_open
         }
     }
 
-    /// Notes the sync count that another node reported. A late report of an earlier process is ignored.
+    /// Records the sync count that another node reported. Late reports from an earlier process are
+    /// ignored.
     pub fn record(&self, node: NodeId, count: SyncCount) {
         let mut others = self.others.lock();
         let existing = others.entry(node).or_default();
@@ -71,21 +75,21 @@ impl SyncCounts {
         }
     }
 
-    /// The last known count of another node's store, or the default if none is known.
+    /// Returns the last known count of another node's store, or the default if there is none.
     #[must_use]
     pub fn last_known(&self, node: NodeId) -> SyncCount {
         self.others.lock().get(&node).copied().unwrap_or_default()
     }
 
-    /// Checks that the store of another node, opened at this count, has lost nothing.
+    /// Checks that another node's store, opened at this count, has not lost data.
     ///
     /// # Errors
-    /// The reason, as text for the logs of both nodes.
+    /// Fails if the store is an old copy, with a reason for the logs of both nodes.
     pub fn check(&self, node: NodeId, opened: SyncCount) -> Result<(), String> {
         check_rollback(opened, self.last_known(node))
     }
 
-    /// Checks this node's store against the count that another node remembers.
+    /// Checks this node's store against the count that another node last saw.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if the store is an old copy.
@@ -97,19 +101,19 @@ impl SyncCounts {
     }
 }
 
-/// The number of the store's last sync; 0 in a store that does not count syncs.
+/// Returns the number of the store's last sync, or 0 if the store does not count syncs.
 fn last_sync(store: &dyn Store) -> Result<u64, Error> {
     let last: Option<Number> = value::get(store, &Key::SyncMark)?;
     Ok(last.map_or(0, |last| last.number))
 }
 
-/// Compares the count at opening with the remembered one. A process that is already known may open more links at any
+/// Compares the count at open with the last known count. A known process may open more links at any
 /// time, so only a new process on the same store is checked.
 fn check_rollback(opened: SyncCount, last_known: SyncCount) -> Result<(), String> {
     let is_new_process = opened.store == last_known.store && opened.instance != last_known.instance;
     if is_new_process && opened.syncs <= last_known.syncs {
         return Err(format!(
-            "this is an old copy of this data directory: this process begins with sync {}, but another node already knows sync {}",
+            "this is an old copy of this data directory: this process starts at sync {}, but another node has already seen sync {}",
             opened.syncs, last_known.syncs
         ));
     }
@@ -125,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    /// A process whose store has this number as its last sync.
+    /// Creates the counts of a process whose store's last sync is `sync`.
     fn process(store: u64, instance: u64, sync: u64) -> SyncCounts {
         let disk = MemoryStore::new();
         let mut batch = Batch::default();
@@ -134,8 +138,8 @@ mod tests {
         SyncCounts::new(store, instance, Arc::new(disk)).unwrap()
     }
 
-    /// Regression: a virtual machine that was rolled back joined again unnoticed, and voted without the votes and
-    /// entries that it had lost.
+    /// Regression: a rolled-back virtual machine rejoined undetected, and voted despite having lost
+    /// votes and entries.
     #[test]
     fn rejects_store_that_repeats_a_sync() {
         let node = NodeId::from_random([1; 16]);
@@ -143,13 +147,9 @@ mod tests {
         assert_eq!(peer.check(node, process(7, 1, 5).at_open()), Ok(()));
         peer.record(node, process(7, 1, 9).current());
         for (description, process, is_valid) in [
-            ("a later link of the same process", process(7, 1, 5), true),
+            ("a later link from the same process", process(7, 1, 5), true),
             ("the next start", process(7, 2, 9), true),
-            (
-                "another store: the node was rebuilt",
-                process(6, 2, 1),
-                true,
-            ),
+            ("a different store after a rebuild", process(6, 2, 1), true),
             ("an old copy", process(7, 2, 8), false),
         ] {
             assert_eq!(
@@ -161,6 +161,10 @@ mod tests {
             assert_eq!(own.is_ok(), is_valid, "{description}");
         }
         peer.record(node, process(7, 0, 4).current());
-        assert_eq!(peer.last_known(node).syncs, 8, "that came late");
+        assert_eq!(
+            peer.last_known(node).syncs,
+            8,
+            "a late report should be ignored"
+        );
     }
 }

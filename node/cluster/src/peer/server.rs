@@ -1,4 +1,5 @@
-//! The listener for other nodes. It answers introductions from the start, and accepts links once the node serves.
+//! Server for other nodes. It handles introductions from startup, and accepts links once the node
+//! is serving.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -30,20 +31,20 @@ use super::{
 use crate::listener::http2::Http2Server;
 use crate::listener::{Connection, Listener};
 
-/// Decides which nodes may open links, by the cluster that this node belongs to. TLS has made sure that each caller has an
-/// accepted token, and the node id that it claims.
+/// Decides which nodes may open links, based on the cluster that this node belongs to. TLS has
+/// already verified that each caller has an accepted token and the node id that it claims.
 pub trait AdmissionPolicy: Send + Sync + 'static {
-    /// Whether a node of a cluster may open a link to this node.
+    /// Checks whether a node from the given cluster may open a link to this node.
     ///
     /// # Errors
-    /// The reason, which the other node logs.
+    /// Returns the reason for the rejection, which the other node logs.
     fn admit(&self, cluster_id: &str, node: NodeId) -> Result<(), String>;
 
-    /// Checks that neither store is an old copy: the caller's at the count it was opened with, and this node's against
-    /// the count that the caller remembers.
+    /// Checks that neither store is an old copy: the caller's by its count at open, and this node's
+    /// against the caller's last known count.
     ///
     /// # Errors
-    /// The reason, which the other node logs.
+    /// Returns the reason for the rejection, which the other node logs.
     fn check_stores(
         &self,
         node: NodeId,
@@ -51,7 +52,7 @@ pub trait AdmissionPolicy: Send + Sync + 'static {
         last_known: SyncCount,
     ) -> Result<(), String>;
 
-    /// Answers the introduction of a node with this node's own.
+    /// Handles a node's introduction and returns this node's own.
     fn introduce(&self, node: NodeId, introduction: Introduction) -> Introduction;
 }
 
@@ -68,7 +69,8 @@ struct Inner {
 }
 
 impl Server {
-    /// A server that rejects links until [`Server::serve`]. Cancelling `shutdown` closes all of them.
+    /// Creates a server that rejects links until [`Server::serve`] is called. Canceling `shutdown`
+    /// closes all links.
     #[must_use]
     pub fn new(
         policy: Arc<dyn AdmissionPolicy>,
@@ -84,12 +86,12 @@ impl Server {
         }))
     }
 
-    /// Accepts links from now on. Only the first call has an effect.
+    /// Starts accepting links. Only the first call has an effect.
     pub fn serve(&self, service: Arc<dyn Service>) {
         let _ = self.0.service.set(service);
     }
 
-    /// Serves with these settings for TLS until shutdown, and then until every link has ended.
+    /// Serves with this TLS configuration until shutdown, then waits for all links to close.
     pub async fn run(self, listener: Listener, tls: Arc<ServerConfig>) {
         let mut http2 = Builder::new(TokioExecutor::new());
         http2
@@ -130,14 +132,14 @@ impl Server {
         Ok(Response::new(frames.map(Ok).chain(rejection).boxed()))
     }
 
-    /// Checks the metadata of a new link.
+    /// Validates the metadata of a new link.
     fn admit(&self, from: NodeId, request: &Request<Streaming<Frame>>) -> Result<(), Status> {
         let text = |key| {
             let value = request
                 .metadata()
                 .get(key)
                 .and_then(|value| value.to_str().ok());
-            value.ok_or_else(|| Status::invalid_argument(format!("the metadata {key} is missing")))
+            value.ok_or_else(|| Status::invalid_argument(format!("missing metadata {key}")))
         };
         let number = |key| {
             let value = text(key)?.parse::<u32>();
@@ -148,17 +150,18 @@ impl Server {
             let value = value.and_then(|value| value.to_bytes().ok());
             value
                 .and_then(|value| SyncCount::decode(value).ok())
-                .ok_or_else(|| format!("the metadata {key} is missing or invalid"))
+                .ok_or_else(|| format!("missing or invalid metadata {key}"))
         };
         let wire = number(VERSION_KEY)?;
         if wire < PEER_WIRE_VERSION_MIN {
             return Err(Status::failed_precondition(format!(
-                "wire version {wire} is too old for this node, which speaks {PEER_WIRE_VERSION_MIN} to {PEER_WIRE_VERSION}"
+                "wire version {wire} is too old for this node, which supports {PEER_WIRE_VERSION_MIN} to {PEER_WIRE_VERSION}"
             )));
         }
         let [level_min, level] = LEVEL_KEYS;
-        versions::check_levels(number(level_min)?, number(level)?)
-            .map_err(|reason| Status::failed_precondition(format!("the caller: {reason}")))?;
+        versions::check_levels(number(level_min)?, number(level)?).map_err(|reason| {
+            Status::failed_precondition(format!("incompatible caller: {reason}"))
+        })?;
         let policy = &self.0.policy;
         policy
             .admit(text(CLUSTER_KEY)?, from)
@@ -169,10 +172,10 @@ impl Server {
     }
 }
 
-/// The calling node, by its certificate.
+/// Returns the node that the caller's certificate identifies.
 fn caller_id<T>(request: &Request<T>) -> Result<NodeId, Status> {
     let node = Connection::from_extensions(request.extensions()).node;
-    node.ok_or_else(|| Status::unauthenticated("the caller's certificate names no node"))
+    node.ok_or_else(|| Status::unauthenticated("the caller's certificate does not identify a node"))
 }
 
 type FrameStream = BoxStream<'static, Result<Frame, Status>>;
@@ -215,8 +218,8 @@ impl Peer for Server {
     }
 }
 
-/// Splits a stream into the caller's frames, up to the first that cannot be decoded, and the error to send back in that
-/// case. The caller logs the error too.
+/// Splits a stream into the caller's frames, up to the first one that cannot be decoded, and the
+/// error to send back in that case. The caller also logs the error.
 fn split_at_decode_error(
     from: NodeId,
     frames: Streaming<Frame>,
@@ -229,7 +232,7 @@ fn split_at_decode_error(
     let frames = frames.scan(Some(reject), move |reject, frame| {
         if frame.as_ref().is_err_and(is_malformed) {
             if let Some(frames) = MALFORMED_LOG.record() {
-                tracing::warn!(node = %from, frames, "nodes sent frames that cannot be decoded");
+                tracing::warn!(node = %from, frames, "received peer frames that cannot be decoded");
             }
             let rejection = Status::invalid_argument("a frame cannot be decoded");
             // Fails if the link has closed.

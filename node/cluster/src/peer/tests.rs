@@ -1,5 +1,5 @@
-//! Tests of both transports with the same fake service: gRPC over loopback in real time, and the in-memory network in
-//! paused time.
+//! Tests both transports against the same fake service: gRPC over loopback in real time, and the
+//! in-memory network with a paused clock.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -43,10 +43,11 @@ fn push_channel() -> (PushSink, futures::channel::mpsc::UnboundedReceiver<Push>)
 }
 
 const CLUSTER: &str = "5a4f2c6e-0000-4000-8000-000000000000";
-/// Longer than any test takes: a deadline that must not be reached.
+/// A deadline longer than any test, which must never be reached.
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The fake service never answers a request to this replica, nor an attachment to a shard with an odd number.
+/// The fake service never responds to a request for this replica, nor to an attach request for an
+/// odd-numbered shard.
 const HANGING_REPLICA: u64 = 1;
 
 fn node(number: u8) -> NodeId {
@@ -61,7 +62,7 @@ fn limits() -> LinkLimits {
     }
 }
 
-/// Echoes each request, except those that it never answers, and records all requests.
+/// Records all requests and echoes them, except those that hang.
 #[derive(Default)]
 struct FakeService {
     received: Mutex<Vec<u64>>,
@@ -148,7 +149,7 @@ impl AdmissionPolicy for FakeService {
         if cluster_id == CLUSTER && caller == node(1) {
             Ok(())
         } else {
-            Err("another cluster, or another node".to_owned())
+            Err("wrong cluster or node".to_owned())
         }
     }
 
@@ -168,7 +169,7 @@ impl AdmissionPolicy for FakeService {
     }
 }
 
-/// A node that listens on loopback.
+/// A node listening on loopback.
 struct TestServer {
     address: SocketAddr,
     shutdown: CancellationToken,
@@ -192,7 +193,7 @@ impl TestServer {
 
     async fn stop(self) {
         self.shutdown.cancel();
-        self.task.await.expect("no panic");
+        self.task.await.expect("the server should not panic");
     }
 }
 
@@ -201,16 +202,16 @@ fn listen(address: &str) -> Listener {
         connections_max: 100,
         first_request_timeout: LONG_TIMEOUT,
     };
-    let address = address.parse().expect("an address");
-    Listener::bind("peer", address, limits).expect("a free port")
+    let address = address.parse().expect("valid address");
+    Listener::bind("peer", address, limits).expect("the port should be free")
 }
 
 fn sync_counts() -> Arc<SyncCounts> {
     let store = Arc::new(MemoryStore::new());
-    Arc::new(SyncCounts::new(1, 1, store).expect("the store is whole"))
+    Arc::new(SyncCounts::new(1, 1, store).expect("the store should be readable"))
 }
 
-/// The settings for TLS of this node.
+/// Returns the TLS configuration of a node.
 fn trust(number: u8) -> ClusterTls {
     trust_with("a token", number)
 }
@@ -274,7 +275,8 @@ async fn call(links: &Links, replica: u64) -> Result<Response, Error> {
         .await
 }
 
-/// Calls until a call succeeds, with a pause between attempts: a paused clock advances only while no task runs.
+/// Retries until a call succeeds. It sleeps between attempts, because a paused clock advances only
+/// while all tasks are idle.
 async fn call_until_up(links: &Links) {
     while call(links, 5).await.is_err() {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -291,14 +293,18 @@ async fn calls_are_batched_and_started_in_order() {
     for (replica, response) in replicas.iter().zip(responses) {
         assert_eq!(response.expect("answered"), echo_response(*replica));
     }
-    assert_eq!(*fake.received.lock(), replicas, "started in the order sent");
+    assert_eq!(
+        *fake.received.lock(),
+        replicas,
+        "calls should start in the order sent"
+    );
     let text = recorder.handle().render();
     let frames = text
         .lines()
         .find_map(|line| line.strip_prefix("roost_peer_frame_messages_count "))
         .expect("counted");
     let frames: u64 = frames.parse().expect("a number");
-    // Both directions: 1,000 calls and 1,000 answers.
+    // Both directions: 1,000 calls and 1,000 responses.
     assert!(frames < 200, "{frames} frames for 2,000 messages");
     running.stop().await;
 }
@@ -325,7 +331,7 @@ async fn slow_call_times_out_without_blocking_others() {
     assert!(started.elapsed() >= deadline);
     assert!(
         fast_done < Instant::now(),
-        "the quick ones did not wait for it"
+        "fast calls should not wait for the slow one"
     );
     running.stop().await;
 }
@@ -342,7 +348,7 @@ async fn broken_link_fails_calls_and_ends_attachments_immediately() {
     assert_eq!(events.recv().await.as_deref(), Some("attach "));
     let started = Instant::now();
     let stop = async {
-        // The call has arrived.
+        // Wait until the call has arrived.
         while !fake.received.lock().contains(&HANGING_REPLICA) {
             tokio::task::yield_now().await;
         }
@@ -350,8 +356,14 @@ async fn broken_link_fails_calls_and_ends_attachments_immediately() {
     };
     let (response, ()) = tokio::join!(call(&links, HANGING_REPLICA), stop);
     assert_eq!(response, Err(Error::Unreachable(node(2))));
-    assert!(started.elapsed() < LONG_TIMEOUT / 2, "not by the deadline");
-    assert!(pushed.next().await.is_none(), "the attachment has ended");
+    assert!(
+        started.elapsed() < LONG_TIMEOUT / 2,
+        "the call should fail well before its deadline"
+    );
+    assert!(
+        pushed.next().await.is_none(),
+        "the attachment should have ended"
+    );
     assert_eq!(events.recv().await.as_deref(), Some("closed"));
 }
 
@@ -364,11 +376,12 @@ async fn redials_after_server_restart() {
     let restarted = TestServer::start(&fake, &address.to_string(), limits()).await;
     tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
         .await
-        .expect("dialled again");
+        .expect("the link should be redialed");
     restarted.stop().await;
 }
 
-/// Goal: a node whose process is dead is listed as lost without waiting for a deadline, and is no longer listed after it returns.
+/// A node whose process has died is listed as unreachable without waiting for a deadline, and is
+/// removed from the list when it returns.
 #[tokio::test]
 async fn node_refusing_connections_is_unreachable_until_restart() {
     let (fake, running, links) = pair().await;
@@ -396,8 +409,9 @@ async fn rejects_node_from_another_cluster() {
     running.stop().await;
 }
 
-/// Goal: a caller without an accepted token gets no link and no answer, and both learn why. Method: a caller with another
-/// token, and one that accepts the called node, but has a new token that the called node does not know yet.
+/// A caller without an accepted token gets neither a link nor an introduction, and both sides learn
+/// why. One caller has a different token; the other accepts the callee but uses a new token that
+/// the callee does not have yet.
 #[tokio::test]
 async fn rejects_caller_without_accepted_token() {
     let (_fake, running, _) = pair().await;
@@ -421,7 +435,7 @@ async fn rejects_caller_without_accepted_token() {
     running.stop().await;
 }
 
-/// A program that speaks gRPC without TLS is told so.
+/// A client that uses gRPC without TLS gets an error that explains the problem.
 #[tokio::test]
 async fn rejects_plaintext_caller() {
     let (_fake, running, _) = pair().await;
@@ -429,16 +443,19 @@ async fn rejects_plaintext_caller() {
     let mut client = client.expect("connected");
     let response = client.introduce(Introduction::default()).await;
     let rejected = response.expect_err("rejected");
-    assert!(rejected.message().contains("needs TLS"), "{rejected}");
+    assert!(rejected.message().contains("requires TLS"), "{rejected}");
     running.stop().await;
 }
 
-/// Goal: a node whose address changed is found, and another node at its old address is not mistaken for it. Method: the
-/// node has two known addresses, the first of which is another node's; then only that one.
+/// A node whose address changed is found, and another node at its old address is not mistaken for
+/// it. The dialer first has a stale address followed by the right one, and then only another node's
+/// address.
 #[tokio::test]
 async fn link_reaches_only_target_node_after_address_change() {
     let (_fake, running, _) = pair().await;
-    let closed_listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let closed_listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a port should be free");
     let dead_address = closed_listener.local_addr().expect("bound").to_string();
     drop(closed_listener);
     let live_address = running.address.to_string();
@@ -452,7 +469,7 @@ async fn link_reaches_only_target_node_after_address_change() {
     let found = links(vec![dead_address, live_address.clone()]);
     tokio::time::timeout(LONG_TIMEOUT, call_until_up(&found))
         .await
-        .expect("the second address is tried");
+        .expect("the second address should be tried");
     let wrong = links(vec![live_address]);
     let result = wrong
         .call(node(3), Lane::Traffic, LONG_TIMEOUT, raft_request(5))
@@ -460,13 +477,13 @@ async fn link_reaches_only_target_node_after_address_change() {
     assert_eq!(
         result,
         Err(Error::Unreachable(node(3))),
-        "node 2 listens there"
+        "the address belongs to node 2"
     );
     running.stop().await;
 }
 
-/// Goal: a node that sent a frame that cannot be decoded gets an error. Without it, the node would open the link and
-/// send the same frame again. Method: a frame over the size bound, which no real link sends.
+/// A node that sends an undecodable frame gets an error; otherwise it would reopen the link and
+/// resend the same frame. The test uses an oversized frame, which no real link sends.
 #[tokio::test]
 async fn undecodable_frame_closes_link_with_error() {
     let (_fake, running, _) = pair().await;
@@ -492,7 +509,9 @@ async fn undecodable_frame_closes_link_with_error() {
     let link = client.traffic(dialer.open_request(node(2), frames)).await;
     let mut responses = link.expect("opened").into_inner();
     let result = tokio::time::timeout(LONG_TIMEOUT, responses.message()).await;
-    let reason = result.expect("it ends").expect_err("with a reason");
+    let reason = result
+        .expect("the link should close")
+        .expect_err("the link should close with an error");
     assert_eq!(reason.code(), tonic::Code::InvalidArgument, "{reason}");
     running.stop().await;
 }
@@ -523,15 +542,15 @@ async fn handles_introductions_before_serving() {
     assert_eq!(
         call(&links, 5).await,
         Err(Error::Unreachable(node(2))),
-        "not yet"
+        "links should be rejected before the node serves"
     );
     server.serve(Arc::new(FakeService::default()));
     tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
         .await
-        .expect("serves now");
+        .expect("the node should be serving");
 
     shutdown.cancel();
-    task.await.expect("no panic");
+    task.await.expect("the server should not panic");
     let after_shutdown = introduce(&tls, &text, LONG_TIMEOUT, Introduction::default()).await;
     assert!(
         matches!(after_shutdown, Err(grpc::ConnectError::NoConnection { .. })),
@@ -560,19 +579,19 @@ async fn both_sides_enforce_open_call_limit() {
         while fake.received.lock().is_empty() {
             tokio::task::yield_now().await;
         }
-        // The first call is served; the second is over the bound of the called node.
+        // The first call is being served; the second exceeds the callee's limit.
         let Ok(Response {
             response: Some(ResponseKind::Failure(failure)),
         }) = call(&caller, 5).await
         else {
-            panic!("answered with a failure");
+            panic!("expected a failure response");
         };
         assert_eq!(failure.reason(), Reason::Overloaded);
-        // Two calls are open at the caller; the third is over the caller's own bound.
+        // Two calls are open at the caller; the third exceeds the caller's own limit.
         let mut second = hanging();
         assert!(futures::poll!(&mut second).is_pending());
         assert_eq!(call(&caller, 6).await, Err(Error::Overloaded(node(2))));
-        // Another lane has its own bound.
+        // Each lane has its own limit.
         let control = caller
             .call(node(2), Lane::Control, LONG_TIMEOUT, raft_request(7))
             .await;
@@ -583,14 +602,14 @@ async fn both_sides_enforce_open_call_limit() {
     assert_eq!(
         *fake.received.lock(),
         [HANGING_REPLICA, 7],
-        "what was rejected was never started"
+        "rejected calls should never start"
     );
     running.stop().await;
 }
 
-/// Goal: a shard that does not answer leaves room on the link for other shards, and all such shards together leave room
-/// for Raft. Method: requests fill the room of one silent shard after the other; after each, a shard that answers is
-/// called. At the end, with all room for requests used, a Raft call succeeds.
+/// An unresponsive shard leaves link capacity for other shards, and all such shards together leave
+/// capacity for Raft. The test fills the quota of one unresponsive shard after another, calling a
+/// healthy shard in between. With the request quota exhausted, a Raft call still succeeds.
 #[tokio::test(start_paused = true)]
 async fn unresponsive_shards_leave_capacity_for_other_shards_and_raft() {
     let network = Network::new(
@@ -613,7 +632,9 @@ async fn unresponsive_shards_leave_capacity_for_other_shards_and_raft() {
     let mut admitted = Vec::new();
     for hanging_shard in [1, 3, 5, 7, 9, 11] {
         if hanging_shard <= 7 {
-            attach(2).await.expect("there is room to another shard");
+            attach(2)
+                .await
+                .expect("another shard should still have capacity");
         }
         let before = pending.len();
         loop {
@@ -628,7 +649,11 @@ async fn unresponsive_shards_leave_capacity_for_other_shards_and_raft() {
         }
         admitted.push(pending.len() - before);
     }
-    assert_eq!(admitted, [28, 14, 7, 4, 2, 1], "half of what was left");
+    assert_eq!(
+        admitted,
+        [28, 14, 7, 4, 2, 1],
+        "each shard should get half of the remaining capacity"
+    );
     assert_eq!(call(&links, 5).await, Ok(echo_response(5)));
 }
 
@@ -655,7 +680,7 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
     for count in 1..=100 {
         let push = pushed.next().await.expect("pushed");
         let Some(push::Push::Entries(entries)) = push.push else {
-            panic!("another push");
+            panic!("unexpected push");
         };
         assert_eq!(entries.incarnation, count, "in order");
     }
@@ -685,12 +710,18 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
         .await
         .expect("attached");
     fake.push(ended_push(attachment));
-    assert!(pushed.next().await.is_some(), "the end itself");
-    assert!(pushed.next().await.is_none(), "and nothing more");
+    assert!(
+        pushed.next().await.is_some(),
+        "the final push should arrive"
+    );
+    assert!(
+        pushed.next().await.is_none(),
+        "nothing should follow the final push"
+    );
     running.stop().await;
 }
 
-/// The other node may have made the attachment although its answer never arrived.
+/// The other node may have created the attachment even though its response never arrived.
 #[tokio::test(start_paused = true)]
 async fn abandoned_attachment_is_detached() {
     let network = Network::new(1, limits());
@@ -706,7 +737,10 @@ async fn abandoned_attachment_is_detached() {
     let response = links
         .attach(node(2), Duration::from_millis(100), request, pushes)
         .await;
-    assert_eq!(response.expect_err("no answer"), Error::TimedOut(node(2)));
+    assert_eq!(
+        response.expect_err("the attach should time out"),
+        Error::TimedOut(node(2))
+    );
     assert!(pushed.next().await.is_none());
     assert_eq!(events.recv().await.as_deref(), Some("attach "));
     assert_eq!(events.recv().await.as_deref(), Some("detach"));
@@ -739,7 +773,7 @@ async fn short_partition_delays_and_long_partition_breaks_links() {
     assert_eq!(
         started.elapsed(),
         Duration::from_millis(10),
-        "there and back"
+        "one round trip"
     );
 
     for (from, to) in [(node(1), node(2)), (node(2), node(1))] {
@@ -749,7 +783,11 @@ async fn short_partition_delays_and_long_partition_breaks_links() {
             network.heal();
         };
         let (response, ()) = tokio::join!(call(&links, 6), heal);
-        assert_eq!(response, Ok(echo_response(6)), "late, and not lost");
+        assert_eq!(
+            response,
+            Ok(echo_response(6)),
+            "the call should be delayed, not lost"
+        );
 
         network.block(from, to);
         let started = Instant::now();
@@ -775,10 +813,10 @@ async fn crash_breaks_links_until_node_serves_again() {
     network.serve(node(2), fake);
     tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
         .await
-        .expect("served again");
+        .expect("the node should be serving again");
 }
 
-/// Goal: the same seed gives the same arrival times, as a reproducible simulation needs.
+/// The same seed gives the same arrival times, as a deterministic simulation requires.
 #[test]
 fn same_seed_gives_same_run() {
     let run = |seed| {
@@ -848,12 +886,12 @@ async fn frames_respect_limits_and_skip_abandoned_calls() {
     assert_eq!(
         sizes,
         [4, 2, 1, 1],
-        "four, the rest taken with the large one, the large one alone, the last"
+        "expected a full frame, the remainder, the large message alone, and the last message"
     );
     assert_eq!(pending_grants().as_deref(), Some("0"));
     assert!(
         credits.try_acquire(&Request::default()).is_some(),
-        "given back with the abandoned call"
+        "the abandoned call should release its permit"
     );
     let pending = futures::poll!(frames.next());
     assert!(pending.is_pending());

@@ -1,5 +1,5 @@
-//! The errors of a group: those that its callers get, the first error of its store, and the failures that are sent to other
-//! replicas instead of answers.
+//! Errors of a group: those returned to callers, the first storage error, and the failures sent to
+//! other replicas instead of responses.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -10,46 +10,47 @@ use roost_proto::peer::Failure;
 use roost_proto::peer::failure::Reason;
 use roost_state::storage;
 
-/// Why a proposal has no outcome.
+/// Error for a proposal that has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// This replica does not lead, or lost the lead before the proposal was committed. If the proposal had already been sent to
-    /// a follower, it may still be committed: propose it again with the ids unchanged.
-    #[error("this replica does not lead the shard")]
+    /// This replica is not the leader, or lost leadership before the proposal was committed. A
+    /// proposal that had already been sent to a follower may still be committed, so retry it with
+    /// the same ids.
+    #[error("this replica is not the shard's leader")]
     NotLeader {
-        /// The node of the leader, if it is known.
+        /// The leader's node, if known.
         hint: Option<NodeId>,
     },
-    /// It is unknown whether the proposal was or will be committed. Propose it again with the ids unchanged.
-    #[error("it is unknown whether the proposal is committed")]
+    /// It is unknown whether the proposal was or will be committed. Retry it with the same ids.
+    #[error("it is unknown whether the proposal was committed")]
     Unknown,
-    /// The group has stopped. The proposal was not made.
+    /// The group has stopped. Nothing was proposed.
     #[error("the replica has stopped")]
     Stopped,
 }
 
-/// Why a read could not be confirmed.
+/// Error for a read that could not be confirmed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// This replica does not lead.
-    #[error("this replica does not lead the shard")]
+    /// This replica is not the leader.
+    #[error("this replica is not the shard's leader")]
     NotLeader {
-        /// The node of the leader, if it is known.
+        /// The leader's node, if known.
         hint: Option<NodeId>,
     },
-    /// A majority did not answer within a heartbeat interval.
-    #[error("a majority of the shard's replicas does not answer")]
+    /// No majority responded within a heartbeat interval.
+    #[error("no response from a majority of the shard's replicas")]
     NoQuorum,
     /// The group has stopped.
     #[error("the replica has stopped")]
     Stopped,
 }
 
-/// Why a group could not be initialized with its first members.
+/// Error for a group that could not be initialized with its initial members.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InitError {
-    /// The list of members does not contain this replica.
-    #[error("the founding members do not include this replica")]
+    /// The member list does not include this replica.
+    #[error("the initial members do not include this replica")]
     NotAMember,
     /// The group has stopped.
     #[error("the replica has stopped")]
@@ -61,8 +62,8 @@ pub enum InitError {
 #[error("the replica has stopped")]
 pub struct Stopped;
 
-/// The first error in a group's log or state. openraft stops the group when it gets the error, but loses the kind of the error.
-/// So the error is kept here.
+/// The first error in a group's log or state. openraft stops the group on an error but discards its
+/// kind, so the original is stored here.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FirstError(Arc<Mutex<Option<storage::Error>>>);
 
@@ -76,7 +77,7 @@ impl FirstError {
     }
 }
 
-/// A failure to send to another replica instead of an answer.
+/// Builds a failure to send to another replica instead of a response.
 pub(super) fn failure(reason: Reason, message: &str) -> Failure {
     Failure {
         reason: reason.into(),
@@ -85,12 +86,12 @@ pub(super) fn failure(reason: Reason, message: &str) -> Failure {
     }
 }
 
-/// The answer to a request that cannot be decoded.
+/// Builds the failure for a request that cannot be decoded.
 pub(super) fn decode_failure(error: storage::Error) -> Failure {
     failure(Reason::Internal, &error.to_string())
 }
 
-/// The answer of a replica that has stopped, or stops because of this error.
+/// Builds the failure for a replica that has stopped, or is stopping because of this error.
 pub(super) fn stopped_failure(error: impl Display) -> Failure {
     failure(Reason::NoReplica, &error.to_string())
 }

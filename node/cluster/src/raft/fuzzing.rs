@@ -1,4 +1,4 @@
-//! The values that this module reads from disk and from other replicas, for the package `fuzz`.
+//! Entry points for the `fuzz` package: values read from disk and from other replicas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use super::types::{
     StoredMembership, Vote, VoteRequest, VoteResponse,
 };
 
-/// Decodes a value of the log or of a state, as every type.
+/// Tries to decode the bytes as each type of log or state value.
 ///
 /// # Panics
-/// When a value changes if it is encoded and decoded again.
+/// Panics if a value does not survive an encode and decode round trip.
 pub fn raft_value(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
     assert_round_trip::<Entry>(&bytes);
@@ -27,7 +27,7 @@ pub fn raft_value(bytes: &[u8]) {
     assert_round_trip::<Vote>(&bytes);
 }
 
-/// Valid inputs of [`raft_value`].
+/// Returns valid inputs for [`raft_value`].
 #[must_use]
 pub fn raft_values() -> Vec<Vec<u8>> {
     let (entries, vote) = (entries(), Vote::new_committed(3, 1));
@@ -40,11 +40,12 @@ pub fn raft_values() -> Vec<Vec<u8>> {
     values.iter().map(|value| value.to_vec()).collect()
 }
 
-/// Decodes a request or an answer of another replica, as every type. The checksum is added here, so that it hides no decoder.
-/// Rows of a snapshot are also written.
+/// Tries to decode the bytes as each type of Raft request and response. A valid checksum is
+/// appended, so that the input reaches the decoders. Snapshot rows are also written.
 ///
 /// # Panics
-/// When a damaged checksum is accepted, or a value changes if it is encoded and decoded again.
+/// Panics if a bad checksum is accepted, or if a value does not survive an encode and decode round
+/// trip.
 pub fn raft_message(bytes: &[u8]) {
     let mut message = BytesMut::from(bytes);
     message.put_u32(crc32c::crc32c(bytes));
@@ -52,7 +53,7 @@ pub fn raft_message(bytes: &[u8]) {
     let mut corrupt = message.clone();
     corrupt[flipped_bit / 8] ^= 1 << (flipped_bit % 8);
     let result = decode_message::<Vote>("message", corrupt.freeze());
-    assert!(result.is_err(), "a damaged message is accepted");
+    assert!(result.is_err(), "a corrupt message was accepted");
 
     let message = message.freeze();
     let bytes = message.slice(..bytes.len());
@@ -67,7 +68,7 @@ pub fn raft_message(bytes: &[u8]) {
     }
 }
 
-/// Valid inputs of [`raft_message`].
+/// Returns valid inputs for [`raft_message`].
 #[must_use]
 pub fn raft_messages() -> Vec<Vec<u8>> {
     let (vote, last_log_id) = (Vote::new(3, 1), Some(log_id(9)));
@@ -105,20 +106,25 @@ pub fn raft_messages() -> Vec<Vec<u8>> {
     messages.iter().map(|message| message.to_vec()).collect()
 }
 
-/// Encodings are compared, because some lists are sorted when they are decoded.
+/// Compares encodings rather than values, because decoding sorts some lists.
 fn assert_round_trip<T: Codec>(bytes: &Bytes) {
     if let Ok(value) = decode::<T>("value", bytes.clone()) {
         let encoded = encode(&value);
-        let decoded: T = decode("value", encoded.clone()).expect("it was just encoded");
-        assert_eq!(encode(&decoded), encoded, "the value changes");
+        let decoded: T =
+            decode("value", encoded.clone()).expect("a freshly encoded value should decode");
+        assert_eq!(
+            encode(&decoded),
+            encoded,
+            "the value changed in a round trip"
+        );
     }
 }
 
-/// Receives a snapshot that begins with this chunk.
+/// Receives a snapshot that starts with this chunk.
 fn receive_snapshot(chunk: Chunk) {
     let store = Arc::new(MemoryStore::new());
-    let states =
-        StateGenerations::open(store, ShardId(0), ReplicaId(1)).expect("the store is empty");
+    let states = StateGenerations::open(store, ShardId(0), ReplicaId(1))
+        .expect("an empty store should open");
     let mut writer = ChunkWriter::new(states.reserve(), &chunk);
     // The chunk may be rejected.
     let _ = writer.accept(&states, chunk);

@@ -1,22 +1,29 @@
 //! Consensus: openraft behind Roost's own interface.
 //!
-//! Start with [`RaftGroup`]: one replica of a shard. The rooms, lowest first; a room uses only rooms above it in this list:
+//! Start with [`RaftGroup`], one replica of a shard. The submodules are layered, lowest first; each
+//! depends only on those listed before it:
 //!
-//! - `types`: openraft's types as this module uses them, and their format on disk and on the wire.
-//! - `log`: the log and the vote on disk, the cache of new entries, and the rule for what is purged.
-//! - `apply`: committed entries change the state, which has generations.
-//! - `replication`: appends to other replicas and from them, and when each replica last answered.
-//! - `election`: when a replica asks for pre-votes and starts an election, and when it grants a pre-vote.
-//! - `snapshot`: the transfer of a whole state, and the node's rate limit for it.
-//! - `adapter`: openraft's storage and network interfaces over these rooms, and its settings.
-//! - `group`: the interface for the layers above, the heartbeats of a node, hand-overs and changes of members.
-//! - `recovery`: makes a new replica of the data of one whose group has lost its majority for good, or of a backup.
+//! - `types`: the openraft types that this module uses, and their disk and wire formats.
+//! - `log`: the log and vote on disk, the cache of recent entries, and the purge policy.
+//! - `apply`: applies committed entries to the state, which has generations.
+//! - `replication`: sends and receives appends, and tracks when each replica last responded.
+//! - `election`: decides when a replica requests pre-votes, starts an election, or grants a
+//!   pre-vote.
+//! - `snapshot`: transfers a complete state, subject to the node's rate limit.
+//! - `adapter`: implements openraft's storage and network interfaces on these layers, and
+//!   configures it.
+//! - `group`: the interface for higher layers, per-node heartbeats, leader transfers and membership
+//!   changes.
+//! - `recovery`: creates a new replica from a backup, or from a replica whose group has permanently
+//!   lost its majority.
 //!
-//! `timing` has the time-outs of all rooms, and `error` their errors. `fuzzing` lets fuzz tests reach the decoders.
+//! `timing` holds the timeouts of all layers, and `error` their errors. `fuzzing` exposes the
+//! decoders to fuzz tests.
 //!
-//! Promises: openraft's types do not leave this module, and only `types`, `adapter`, `group` and `recovery` name them as openraft does; all
-//! formats on disk and on the wire are Roost's own; votes and log entries are durable before they are answered. Code that only
-//! silences or corrects a part of openraft says so beside it.
+//! Guarantees: openraft's types do not leak out of this module, and only `types`, `adapter`,
+//! `group` and `recovery` use openraft's names for them; all disk and wire formats are Roost's own;
+//! votes and log entries are durable before they are acknowledged. Code that exists only to disable
+//! or work around part of openraft has a comment to that effect.
 
 mod adapter;
 mod apply;

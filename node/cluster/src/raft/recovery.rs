@@ -1,10 +1,12 @@
-//! A shard continues after the loss of its majority: a new replica is made of the data of one that is left.
+//! Recovers a shard that has lost its majority by creating a new replica from a survivor's data.
 //!
-//! The new replica has an id of its own and is the only member of a new group, so nothing that the former members still send can
-//! reach it. All entries in the log of the old replica count as committed. Then numbers that others remember continue ahead
-//! ([`Machine::renumber`]). The old replica does not change until the new one is complete. One write then puts it in the old one's place.
+//! The new replica has its own id and is the only member of a new group, so no message from the
+//! former members can reach it. All entries in the old replica's log are treated as committed.
+//! Counters that others may have seen then skip ahead ([`Machine::renumber`]). The old replica is
+//! left untouched until the new one is complete, and a single write then swaps them.
 //!
-//! A shard that is restored from a backup begins in the same way, with an [`Import`] in place of the old replica.
+//! A shard that is restored from a backup starts the same way, with an [`Import`] instead of the
+//! old replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,16 +26,16 @@ use super::types::codec::decode_message;
 use super::types::{Entry, LogId, Membership, Payload, Vote};
 use crate::syncer::Syncer;
 
-/// Bytes of log entries that are read at a time.
+/// Maximum bytes of log entries read at a time.
 const ENTRIES_BYTES_MAX: usize = 1 << 20;
 
-/// The replica whose data is kept, and where it is. Its group must be closed.
+/// The surviving replica and its location. Its group must be closed.
 pub struct Survivor {
     /// The shard.
     pub shard: ShardId,
     /// The replica.
     pub replica: ReplicaId,
-    /// Its node.
+    /// The replica's node.
     pub node: NodeId,
     /// The node's store.
     pub store: Arc<dyn Store>,
@@ -41,18 +43,19 @@ pub struct Survivor {
     pub syncer: Arc<Syncer>,
     /// The state machine that applies batches.
     pub machine: Arc<dyn Machine>,
-    /// How far the shard's numbers advance.
+    /// Distance by which the shard's counters skip ahead.
     pub leap: Leap,
 }
 
-/// Replaces a replica by its [successor](ReplicaId::successor), which leads the shard alone when it is opened. A majority of the other
-/// members must never return. Needs room on the disk for another copy of the shard, and time to write it.
+/// Replaces a replica with its [successor](ReplicaId::successor), which becomes the shard's leader
+/// and only member when opened. A majority of the other members must never return. Requires disk
+/// space for a second copy of the shard, and the time to write it.
 ///
 /// # Errors
-/// As [`RaftGroup::open`](super::RaftGroup::open). The old replica is then as it was.
+/// Same as [`RaftGroup::open`](super::RaftGroup::open). The old replica is left unchanged.
 pub async fn recover(survivor: Survivor) -> Result<(), Error> {
     let (store, syncer) = (survivor.store.clone(), survivor.syncer.clone());
-    // This removes what an unfinished attempt has left.
+    // This removes the leftovers of an incomplete attempt.
     let old = StateGenerations::open(store.clone(), survivor.shard, survivor.replica)?;
     let applied = old.progress()?.applied;
     let log = LogStore::open(survivor.replica, store, syncer, 0, applied).await?;
@@ -86,7 +89,7 @@ impl Survivor {
         self.store.write(batch)
     }
 
-    /// Copies the state, and applies the rest of the log to the copy. Returns the last entry.
+    /// Copies the state and applies the rest of the log to the copy. Returns the last entry.
     fn copy(
         &self,
         old: &StateGenerations,
@@ -109,12 +112,13 @@ impl Survivor {
         let last = applier.progress()?.applied;
         last.ok_or_else(|| Error::Corrupt {
             what: "replica",
-            detail: "it is empty".to_owned(),
+            detail: "the replica is empty".to_owned(),
         })
     }
 }
 
-/// Writes the chunks of an [`Export`](super::Export) as the state of a new replica, in a store that no node uses.
+/// Writes the chunks of an [`Export`](super::Export) as the state of a new replica, into a store
+/// that no node is using.
 pub struct Import {
     shard: ShardId,
     states: StateGenerations,
@@ -124,10 +128,10 @@ pub struct Import {
 }
 
 impl Import {
-    /// Begins a replica of which the store has nothing.
+    /// Starts importing a replica that does not exist in the store yet.
     ///
     /// # Errors
-    /// Errors of the store.
+    /// Fails if the store cannot be read or written.
     pub fn new(store: Arc<dyn Store>, shard: ShardId, replica: ReplicaId) -> Result<Self, Error> {
         Ok(Self {
             shard,
@@ -137,12 +141,12 @@ impl Import {
         })
     }
 
-    /// Writes the next chunk, without sync.
+    /// Writes the next chunk without syncing.
     ///
     /// # Errors
-    /// A chunk that is damaged or out of order, and errors of the store.
+    /// Fails if the chunk is corrupt or out of order, or on a storage error.
     pub fn accept(&mut self, chunk: Bytes) -> Result<(), Error> {
-        let chunk: Chunk = decode_message("chunk of a snapshot", chunk)?;
+        let chunk: Chunk = decode_message("snapshot chunk", chunk)?;
         let new_writer = || ChunkWriter::new(self.states.home(), &chunk);
         let writer = self.writer.get_or_insert_with(new_writer);
         let received = writer.accept(&self.states, chunk)?;
@@ -150,18 +154,18 @@ impl Import {
         Ok(())
     }
 
-    /// Advances the shard's numbers, and makes the replica the only member of its group. Returns
+    /// Advances the shard's counters and makes the replica the only member of its group. Returns
     /// the state, and the term and index of the last log entry that it includes. Nothing is synced.
     ///
     /// # Errors
-    /// The last chunk is missing, and errors of the store.
+    /// Fails if the last chunk is missing, or on a storage error.
     pub fn finish(
         self,
         node: NodeId,
         machine: &dyn Machine,
         leap: Leap,
     ) -> Result<(View, (u64, u64)), Error> {
-        let incomplete = || snapshot::corrupt_snapshot("its last chunk is missing");
+        let incomplete = || snapshot::corrupt_snapshot("the last chunk is missing");
         let last = self.last.ok_or_else(incomplete)?;
         let view = self.states.view();
         renumber(&self.states, machine, leap)?;
@@ -172,8 +176,9 @@ impl Import {
     }
 }
 
-/// The log and the row of a replica whose state ends with `last`, and that leads a new group alone. `term` must be far ahead: epochs of
-/// sessions begin with the term, and the lost replicas may have been some terms further.
+/// Builds the log and the row of a replica whose state ends with `last` and that is the only member
+/// of a new group. `term` must be far ahead: session epochs start with the term, and the lost
+/// replicas may have been several terms ahead.
 fn single_member_batch(
     states: &StateGenerations,
     shard: ShardId,

@@ -1,27 +1,29 @@
-//! The time-outs and intervals of a group.
+//! Timeouts and intervals of a Raft group.
 
 use std::time::Duration;
 
-/// The time-outs and intervals of a group. All replicas of a cluster use the same.
+/// Timeouts and intervals of a Raft group. All replicas in a cluster use the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Interval between two heartbeats of a leader.
+    /// Interval between leader heartbeats.
     pub heartbeat: Duration,
-    /// How long an election may take. Also how long a replica that hears a leader grants no vote to another one.
+    /// Time allowed for an election. Also the leader lease: after contact with a leader, a replica
+    /// grants no vote to another candidate for this long.
     pub election_min: Duration,
-    /// Half of the time that a replica waits without a sign of its leader before it sends a pre-vote request. The difference
-    /// between `election_max` and `election_min` is the range of the random part.
+    /// Half the time that a replica waits without leader contact before it sends a pre-vote
+    /// request. The range of the random jitter is `election_max` minus `election_min`.
     pub election_max: Duration,
-    /// A disk with a slower sync counts as hanging.
+    /// Sync duration above which a disk counts as stalled.
     pub sync_max: Duration,
-    /// Time-out for one chunk of a snapshot; for the last chunk that includes a sync.
+    /// Timeout for one snapshot chunk. For the last chunk, this includes a sync.
     pub snapshot_chunk_timeout: Duration,
-    /// Time-out for one whole snapshot. Until then it keeps deleted rows on the sender's disk.
+    /// Timeout for an entire snapshot. Until it expires, the snapshot pins deleted rows on the
+    /// sender's disk.
     pub snapshot_lifetime: Duration,
 }
 
 impl Timing {
-    /// For a local network.
+    /// Timing for a local network.
     pub const LOCAL: Self = Self {
         heartbeat: Duration::from_millis(100),
         election_min: Duration::from_millis(200),
@@ -31,10 +33,11 @@ impl Timing {
         snapshot_lifetime: Duration::from_secs(600),
     };
 
-    /// All times that follow from the minimum time for an election.
+    /// Derives all timings from the minimum election timeout.
     ///
-    /// Appends wait for a sync on the follower, and are repeated after half of `election_min`. If that is five round trips, it
-    /// leaves room for the sync and for a queue. A sync hangs when it takes as long as followers wait for their leader.
+    /// Appends wait for a sync on the follower and are retried after half of `election_min`. If
+    /// that is five round trips, it leaves time for the sync and for queueing. A sync counts as
+    /// stalled once it takes as long as followers wait for their leader.
     #[must_use]
     pub fn for_elections(election_min: Duration) -> Self {
         let election_max = election_min * 3 / 2;
@@ -49,15 +52,15 @@ impl Timing {
         }
     }
 
-    /// How long a replica must be without a sign of a leader before it grants a pre-vote. This is a little longer than the time
-    /// for which openraft grants no vote, so that the vote is granted after the pre-vote.
+    /// Minimum time without leader contact before a replica grants a pre-vote. Slightly longer than
+    /// openraft's leader lease, so that the vote that follows the pre-vote is granted too.
     pub(super) fn pre_vote_silence_min(&self) -> Duration {
         self.election_min * 5 / 4
     }
 
-    /// How long a replica waits without a sign of a leader before it sends a pre-vote request, without the random part
-    /// ([`Timing::spread`]). The wait is longer if the leader's node is still connected: the leader or the network may
-    /// only be slow.
+    /// Time that a replica waits without leader contact before it sends a pre-vote request,
+    /// excluding [`Timing::election_jitter`]. It is longer while the leader's node is still
+    /// connected, because the leader or the network may just be slow.
     pub(super) fn election_timeout(&self, is_connected: bool) -> Duration {
         if is_connected {
             self.election_max * 2
@@ -66,43 +69,46 @@ impl Timing {
         }
     }
 
-    /// Upper limit of the random time that is added to each [`Timing::patience`], so that two survivors seldom start an
-    /// election at once.
+    /// Maximum random delay added to each [`Timing::election_timeout`], so that two surviving
+    /// replicas rarely start an election simultaneously.
     pub(super) fn election_jitter(&self) -> Duration {
         self.election_max - self.election_min
     }
 
-    /// How long a voter may take to answer a candidate. Its vote may wait for a sync that is running, and then for its own
-    /// sync.
+    /// Timeout for a vote request. The voter may have to wait for a sync in progress and then for
+    /// its own sync.
     pub(super) fn vote_timeout(&self) -> Duration {
         self.election_min + self.sync_max * 2
     }
 
-    /// A leader without answers from a majority for this long sends no heartbeats or entries until a majority answers.
+    /// Time without responses from a majority after which a leader stops sending heartbeats and
+    /// entries, until a majority responds again.
     pub(super) fn quorum_silence_max(&self) -> Duration {
         self.election_max
     }
 
-    /// How long heartbeats may bypass openraft's cores on the leader and its followers; see `heartbeat`.
+    /// Maximum time for which heartbeats may bypass openraft's cores on the leader and its
+    /// followers; see `heartbeat`.
     pub(super) fn core_silence_max(&self) -> Duration {
         Duration::from_secs(1).max(self.heartbeat * 5)
     }
 
-    /// Back-off after a replica could not be reached. It is one heartbeat interval: in a longer pause a follower that has
-    /// returned would hear no leader and start an election.
+    /// Backoff after a replica was unreachable. It is one heartbeat interval: with a longer delay,
+    /// a follower that has reconnected would miss its leader and start an election.
     pub(super) fn backoff(&self) -> Duration {
         self.heartbeat
     }
 
-    /// If a receiver has had no chunk of a snapshot for this long, the sender has given up.
+    /// Time without a snapshot chunk after which the receiver assumes that the sender has given up.
     pub(super) fn snapshot_silence_max(&self) -> Duration {
         (self.snapshot_chunk_timeout + self.backoff()) * (CHUNK_ATTEMPTS_MAX + 1)
     }
 }
 
-/// Longest interval between heartbeats. A leader that hears no majority for a second serves no reads
-/// ([`roost_base::failure_detector::QUORUM_SILENCE_MAX`]), so several heartbeats must fit into a second.
+/// Maximum heartbeat interval. A leader that has had no contact with a majority for a second stops
+/// serving reads ([`roost_base::failure_detector::QUORUM_SILENCE_MAX`]), so several heartbeats must
+/// fit into a second.
 const HEARTBEAT_MAX: Duration = Duration::from_millis(300);
 
-/// How often a chunk of a snapshot is sent before the transfer is given up.
+/// Maximum number of attempts to send a snapshot chunk before the transfer is aborted.
 pub(super) const CHUNK_ATTEMPTS_MAX: u32 = 3;

@@ -1,4 +1,4 @@
-//! What a leader tells devices about their account, and how it works on the timetable.
+//! Tests of login rejections and of the leader's timer task.
 
 #![allow(clippy::unwrap_used)]
 
@@ -46,7 +46,7 @@ async fn register(replica: &Replica, number: u8) {
     replica.propose(Command::Register(register)).await.unwrap();
 }
 
-/// The code of the rejection, if the login is rejected.
+/// Returns the error code if the login is rejected.
 async fn log_in(replica: &Replica, device: u32, key: u8) -> Option<Code> {
     let request = Authenticate {
         user: PHONE.to_owned(),
@@ -83,7 +83,7 @@ async fn login_rejection_reason_requires_correct_key() {
     assert!(account.suspended && account.devices.len() == 1);
 }
 
-/// Goal: the worker gets each job once, and again if it does not finish it within a minute.
+/// The worker receives each job once, and again only if it does not finish it within a minute.
 #[tokio::test(start_paused = true)]
 async fn job_is_redispatched_only_after_timeout() {
     let group = leader().await;
@@ -109,7 +109,8 @@ async fn job_is_redispatched_only_after_timeout() {
     assert!(receiver.try_recv().is_err());
 }
 
-/// Goal: a device that is away is woken for a message, also by a leader that has not seen the message arrive.
+/// An offline device gets a push notification for a message, even from a leader that did not see
+/// the message arrive.
 #[tokio::test(start_paused = true)]
 async fn offline_device_gets_push_notification() {
     let group = leader().await;
@@ -128,7 +129,7 @@ async fn offline_device_gets_push_notification() {
     let replica = Replica::start(group.replica(), parts);
     let mut receiver = receiver.remove(PushService::Webhook as usize);
     tokio::time::sleep(std::time::Duration::from_secs(25)).await;
-    assert!(receiver.try_recv().is_err(), "its client may still attach");
+    assert!(receiver.try_recv().is_err(), "the client may still attach");
     let push_job = receiver.recv().await.unwrap();
     assert!(matches!(&push_job.job.job, Some(Job::Wake(wake)) if wake.user == "bob"));
     let finish = FinishJob {
@@ -142,5 +143,8 @@ async fn offline_device_gets_push_notification() {
         ..Effects::default()
     });
     tokio::time::sleep(std::time::Duration::from_secs(200)).await;
-    assert!(receiver.try_recv().is_err(), "once is enough");
+    assert!(
+        receiver.try_recv().is_err(),
+        "only one push notification is expected"
+    );
 }

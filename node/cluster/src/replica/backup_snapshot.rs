@@ -1,11 +1,14 @@
-//! A leader's part in a backup: its state is frozen so that it fits the states of all other shards.
+//! The leader's side of a backup: takes a snapshot of its state that is consistent with the
+//! snapshots of all other shards.
 //!
-//! An outbox row is deleted at its source after its destination has applied it. If the destination was frozen before that, and the source
-//! after it, the row would be in neither state. So a *cut* has two steps. First all leaders stop trimming their outboxes. Only then each
-//! freezes its state, and trims again. A row that is gone from a frozen source was therefore applied before any state was frozen. Messages
-//! flow all the time.
+//! An outbox row is deleted at its source after its destination has applied it. If the destination
+//! were frozen before that and the source after it, the row would be in neither snapshot. A backup
+//! snapshot therefore has two phases. First, all leaders stop trimming their outboxes. Only then
+//! does each one freeze its state and resume trimming. Any row missing from a source's snapshot was
+//! therefore applied before any state was frozen. Messages keep flowing throughout.
 //!
-//! All this is in the leader's memory. If another leader may have trimmed between the steps, the cut fails, and the backup begins again.
+//! All of this is held in the leader's memory. If another leader may have trimmed between the
+//! phases, the snapshot fails and the backup starts over.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,19 +23,19 @@ use tokio::time::{Instant, sleep_until};
 use super::{Error, Replica, Replicas};
 use crate::raft::Export;
 
-/// How long a leader waits for the second step.
+/// Maximum time that a leader waits for the second phase.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Cuts that a replica remembers. A further one ends the oldest.
+/// Maximum number of backup snapshots that a replica tracks. Adding another drops the oldest.
 const BACKUP_SNAPSHOTS_MAX: usize = 4;
 
-/// The newest cuts of one replica, each with its id.
+/// A replica's most recent backup snapshots, with their ids.
 #[derive(Default)]
 pub(super) struct BackupSnapshots(Mutex<VecDeque<(u64, SnapshotPhase)>>);
 
 #[derive(Clone)]
 enum SnapshotPhase {
-    /// Outboxes are not trimmed.
+    /// Outbox trimming is paused.
     Holding {
         term: u64,
         until: Instant,
@@ -41,9 +44,9 @@ enum SnapshotPhase {
 }
 
 struct Frozen {
-    /// `None` after its last chunk, and when its time is over.
+    /// `None` after the last chunk, or once the snapshot has expired.
     export: Option<Export>,
-    /// The chunks that were read so far, and the last of them, whose answer may be lost.
+    /// Number of chunks read so far. The last one is retained in case its response is lost.
     chunks_read: u32,
     last_chunk: Bytes,
 }
@@ -66,7 +69,7 @@ impl BackupSnapshots {
 }
 
 impl Replica {
-    /// Whether outboxes must not be trimmed now.
+    /// Whether outbox trimming is paused for a backup.
     #[must_use]
     pub fn is_outbox_trim_paused(&self) -> bool {
         let is_holding = |phase: &SnapshotPhase| matches!(phase, SnapshotPhase::Holding { until, .. } if Instant::now() < *until);
@@ -77,7 +80,7 @@ impl Replica {
             .any(|(_, phase)| is_holding(phase))
     }
 
-    /// One step of a cut. A repeated step changes nothing.
+    /// Runs one phase of a backup snapshot. Idempotent.
     pub(super) async fn prepare_backup(
         &self,
         request: PrepareBackup,
@@ -111,7 +114,7 @@ impl Replica {
         })
     }
 
-    /// Freezes the state. False if it may contain trims from after the first step.
+    /// Freezes the state. Returns false if it may include trims made after the first phase.
     fn freeze(&self, id: u64, term: u64, until: Instant) -> Result<bool, Error> {
         let export = self
             .group
@@ -151,8 +154,7 @@ impl Replica {
             return Err(Error::NoReplica);
         }
         let Some(export) = &mut frozen.export else {
-            let reason = "the states were not read within a sixth of storage.purge_deadline_ms: raise that or raft.snapshot_bytes_per_second, or \
-                       write the backup to a faster place";
+            let reason = "the snapshots were not read within a sixth of storage.purge_deadline_ms; raise that or raft.snapshot_bytes_per_second, or write the backup to a faster repository";
             return Err(Error::Internal(reason.to_owned()));
         };
         let chunk = export
@@ -168,11 +170,12 @@ impl Replica {
 }
 
 impl Replicas {
-    /// A chunk of a state that was frozen here, at the node's rate for snapshots. The replica need not lead any more.
+    /// Returns a chunk of a local backup snapshot, throttled to the node's snapshot rate. The
+    /// replica need not be the leader anymore.
     ///
     /// # Errors
-    /// [`Error::NoReplica`] if the state is not here any more, for instance after a restart. [`Error::Internal`] if its time is over, or it
-    /// is damaged.
+    /// [`Error::NoReplica`] if the snapshot no longer exists, for example after a restart.
+    /// [`Error::Internal`] if it has expired or is corrupt.
     pub async fn read_snapshot_chunk(
         &self,
         request: ReadSnapshotChunk,
@@ -193,7 +196,7 @@ mod tests {
     async fn replica() -> Arc<Replica> {
         let group = leader().await;
         let replica = Replica::start(group.replica(), replica_config(&group));
-        // The replica learns that it leads.
+        // Let the replica observe that it is the leader.
         tokio::task::yield_now().await;
         replica
     }
@@ -205,7 +208,7 @@ mod tests {
                 freeze,
             })
             .await;
-        !response.expect("it leads").node.is_empty()
+        !response.expect("the replica leads").node.is_empty()
     }
 
     fn chunk(replica: &Replica, number: u32) -> Result<Bytes, Error> {
@@ -220,17 +223,29 @@ mod tests {
     async fn pauses_trimming_between_phases_and_excludes_later_commands() {
         let replica = replica().await;
         assert!(prepare(&replica, 1, false).await && replica.is_outbox_trim_paused());
-        replica.propose(add("alice")).await.expect("it leads");
+        replica
+            .propose(add("alice"))
+            .await
+            .expect("the replica leads");
         assert!(prepare(&replica, 1, true).await && !replica.is_outbox_trim_paused());
-        replica.propose(add("bob")).await.expect("it leads");
-        assert!(prepare(&replica, 1, true).await, "the answer was lost");
+        replica
+            .propose(add("bob"))
+            .await
+            .expect("the replica leads");
+        assert!(
+            prepare(&replica, 1, true).await,
+            "a retry after a lost response must succeed"
+        );
 
-        let first = chunk(&replica, 0).expect("it is frozen");
-        assert_eq!(chunk(&replica, 0).expect("the answer was lost"), first);
+        let first = chunk(&replica, 0).expect("the snapshot exists");
+        assert_eq!(
+            chunk(&replica, 0).expect("a retry after a lost response must succeed"),
+            first
+        );
         let exported = ExportedRows::decode(first).expect("a chunk");
         let contains = |name: &[u8]| exported.rows.iter().any(|(key, _)| key.ends_with(name));
         assert!(exported.is_last && contains(b"alice\0") && !contains(b"bob\0"));
-        assert!(chunk(&replica, 1).expect("the end").is_empty());
+        assert!(chunk(&replica, 1).expect("end of the snapshot").is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -241,16 +256,16 @@ mod tests {
         tokio::time::sleep(HOLD_TIMEOUT).await;
         assert!(!replica.is_outbox_trim_paused() && !prepare(&replica, 2, true).await);
         let (term, until) = (
-            replica.leader_term().expect("it leads") - 1,
+            replica.leader_term().expect("the replica leads") - 1,
             Instant::now() + HOLD_TIMEOUT,
         );
         replica
             .backup_snapshots
             .set(3, SnapshotPhase::Holding { term, until });
-        assert!(!prepare(&replica, 3, true).await, "another term has begun");
+        assert!(!prepare(&replica, 3, true).await, "the term has changed");
     }
 
-    /// Goal: a backup that was given up keeps no deleted messages on the disk (contract C5).
+    /// An abandoned backup does not keep deleted messages on disk (contract C5).
     #[tokio::test(start_paused = true)]
     async fn backup_snapshot_expires_after_snapshot_lifetime() {
         let replica = replica().await;

@@ -1,10 +1,12 @@
-//! The replicas of a shard compare their states. The checksum of a row finds damage, but not a replica that has applied the log
-//! differently, or has lost a whole row.
+//! Consistency checks between the replicas of a shard. Row checksums detect corruption, but not a
+//! replica that has applied the log differently or has lost an entire row.
 //!
-//! The shards take turns. The leader proposes `Compare`, every replica freezes its state after that entry, reads it slowly, and asks the
-//! others for their checksums. A replica stops as damaged, and is replaced, only if all others agree against it. So at most one does.
-//! The others count only if all were equal last time. Otherwise one may be a copy of the other, or both may have run the same faulty
-//! program, and the outvoted replica may be the only one that is right.
+//! The shards are checked in turn. The leader proposes `CheckConsistency`; every replica snapshots
+//! its state after that entry, scans it at a low rate, and queries the others for their checksums.
+//! A replica stops as corrupt, and is replaced, only if all others agree against it, so at most one
+//! does. The others count only if all replicas matched in the previous check. Otherwise one may be
+//! a copy of the other, or both may have run the same buggy version, and the outvoted replica may
+//! be the only correct one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,31 +25,31 @@ use super::{Error, Replica, Replicas};
 use crate::peer::Lane;
 use crate::raft::Export;
 
-/// Time between two looks for frozen states, and between two questions to the other replicas.
+/// Interval between polls for snapshots to check, and between queries to the other replicas.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// States are read at `raft.snapshot_bytes_per_second` divided by this.
+/// States are scanned at `raft.snapshot_bytes_per_second` divided by this value.
 const RATE_DIVISOR: u64 = 4;
 
 /// The checksums of one replica.
 #[derive(Default)]
 pub(super) struct Checksums {
     latest: Mutex<Checksum>,
-    /// The generation of the state, if it was equal to all others at the last comparison that had a result.
+    /// The state's generation, if it matched all other replicas in the last conclusive check.
     matched_generation: Mutex<Option<Home>>,
-    /// Held while a state is read.
+    /// Held while a state is being scanned.
     scan_lock: tokio::sync::Mutex<()>,
 }
 
-/// What a replica concludes from the checksums of the others.
+/// The result of comparing a replica's checksum with those of the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Match,
     /// Some replica has no checksum for this entry, and the others agree.
     Incomplete,
-    /// The replicas differ, and this one may be right.
+    /// The replicas differ, and this one may be correct.
     Mismatch,
-    /// All others, at least two, agree against this one.
+    /// All other replicas (at least two) agree against this one.
     Outvoted,
 }
 
@@ -74,7 +76,8 @@ fn compute_verdict(own: Checksum, others: &[Option<Checksum>]) -> Verdict {
 }
 
 impl Replicas {
-    /// Begins the comparisons of the shards that this node leads, and takes part in all. Never returns.
+    /// Starts the checks of the shards that this node leads, and participates in those of all its
+    /// replicas. Never returns.
     pub async fn run_consistency_checks(self: Arc<Self>) {
         let (throttle, mut last_turn) = (Arc::new(ByteThrottle::new(1)), None);
         loop {
@@ -86,7 +89,7 @@ impl Replicas {
             for replica in led.filter(|replica| replica.is_serving()) {
                 self.context.spawn(async move {
                     if let Err(error) = replica.propose(command::Command::CheckConsistency(CheckConsistency {})).await {
-                        tracing::debug!(shard = %replica.shard, %error, "a shard is compared in its next turn");
+                        tracing::debug!(shard = %replica.shard, %error, "consistency check postponed until the shard's next turn");
                     }
                 });
             }
@@ -102,7 +105,8 @@ impl Replicas {
         }
     }
 
-    /// The shards whose turn has begun since the last call. Turns follow the wall clock, so that new leaders and restarts lose none.
+    /// Returns the shards whose turn has started since the last call. Turns follow the wall clock,
+    /// so leader changes and restarts skip none.
     fn due_shards(&self, round_ms: u64, last_turn: &mut Option<u64>) -> Vec<ShardId> {
         let shards = u64::from(self.context.placements.borrow().shards);
         let turns = shards + 1;
@@ -118,10 +122,10 @@ impl Replicas {
         started.map(shard).collect()
     }
 
-    /// The newest checksum of a replica.
+    /// Returns a replica's latest checksum.
     ///
     /// # Errors
-    /// [`Error::NoReplica`].
+    /// [`Error::NoReplica`] if the replica is not on this node.
     pub fn checksum(&self, request: ReadChecksum) -> Result<Checksum, Error> {
         let replica = self.by_id(ReplicaId(request.replica));
         Ok(*replica.ok_or(Error::NoReplica)?.checksums.latest.lock())
@@ -143,7 +147,7 @@ impl Replicas {
             Verdict::Incomplete => metrics::CONSISTENCY_CHECKS.of("incomplete").increment(1),
             Verdict::Mismatch | Verdict::Outvoted => {
                 metrics::CONSISTENCY_CHECKS.of("mismatch").increment(1);
-                tracing::error!(%shard, replica = %replica.id, ?verdict, "the replicas of a shard have different states");
+                tracing::error!(%shard, replica = %replica.id, ?verdict, "consistency check failed: the shard's replicas have different states");
             }
         }
         if verdict == Verdict::Outvoted && self.can_replace(replica) {
@@ -155,7 +159,7 @@ impl Replicas {
         }
     }
 
-    /// Asks until all other replicas have a checksum for this entry or a later one.
+    /// Polls until all other replicas have a checksum for this entry or a later one.
     async fn compare_with_peers(
         &self,
         replica: &Replica,
@@ -190,8 +194,8 @@ impl Replicas {
         }
     }
 
-    /// Whether the others outvote a replica with good reason. In an upgrade they may share a fault of their program, and a new replica is
-    /// only a copy of the leader.
+    /// Whether it is safe to replace an outvoted replica. During an upgrade the others may share a
+    /// bug in their version, and a new replica is merely a copy of the leader.
     fn can_replace(&self, replica: &Replica) -> bool {
         let (placement, own) = (self.context.placement(), &self.context.record);
         let members = replica.group.state().current().members;
@@ -206,7 +210,8 @@ impl Replicas {
 }
 
 impl Replica {
-    /// Computes the checksum of a frozen state. `None` if the last one is still being read, the time is over, or a row is damaged.
+    /// Computes the checksum of a snapshot. Returns `None` if the previous one is still being
+    /// scanned, the snapshot expires, or a row is corrupt.
     async fn compute_checksum(
         &self,
         mut export: Export,
@@ -214,7 +219,8 @@ impl Replica {
     ) -> Option<Checksum> {
         let _guard = self.checksums.scan_lock.try_lock().ok()?;
         let (started, expires) = (Instant::now(), export.expires_at());
-        // A state that is too large for the rate is read at full speed in the second half of its time.
+        // A state that is too large for the rate limit is scanned at full speed during the second
+        // half of the snapshot's lifetime.
         let unthrottled_from = started + expires.saturating_duration_since(started) / 2;
         let on_error = |error| self.handle_read_error(error);
         while let Some(bytes) = export.skip_chunk().map_err(on_error).ok()? {
@@ -237,7 +243,8 @@ impl Replica {
 mod tests {
     use super::*;
 
-    /// The verdicts of all replicas, from their checksums. A dot has none, a digit has one of another entry, and a capital is a new copy.
+    /// Returns the verdicts of all replicas, given one character per checksum. A dot is no
+    /// checksum, a digit is a checksum for another entry, and an uppercase letter is a new copy.
     fn verdicts(replicas: &str) -> Vec<Verdict> {
         let checksum = |symbol: char| {
             (symbol != '.').then(|| Checksum {

@@ -1,11 +1,11 @@
-//! The errors of a replica.
+//! Replica errors.
 
 use roost_base::types::NodeId;
 use roost_proto::peer::Failure;
 use roost_proto::peer::failure::Reason;
 
-/// Why a replica did not perform a request. The caller may send the request again with unchanged ids. Only after
-/// [`Error::Internal`] the retry may fail for the same reason.
+/// The reason that a replica did not complete a request. The caller may retry with the same ids.
+/// Only after [`Error::Internal`] may the retry fail for the same reason.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// Another replica leads the shard, or no replica does.
@@ -14,25 +14,26 @@ pub enum Error {
         /// The node that leads the shard, if known.
         leader: Option<NodeId>,
     },
-    /// The shard has no replica on this node, or one that has failed.
-    #[error("no replica of the shard serves on this node")]
+    /// This node has no replica of the shard, or the replica has failed.
+    #[error("no replica of the shard is running on this node")]
     NoReplica,
-    /// The queue of proposals or of reads is full.
-    #[error("too many requests wait at the shard's leader")]
+    /// The proposal queue or the read queue is full.
+    #[error("too many pending requests on the shard's leader")]
     Overloaded {
-        /// Back-off before a retry, milliseconds.
+        /// Backoff before a retry, in milliseconds.
         retry_after_ms: u64,
     },
-    /// The leader's disk is below its reserve, or so many replicas' disks are that no majority has room.
-    #[error("the disk of the shard's leader, or of too many of its replicas, is nearly full")]
+    /// Free disk space is below the reserve on the leader, or on so many replicas that no majority
+    /// has space.
+    #[error("the disk is nearly full on the shard's leader or on too many of its replicas")]
     DiskLow,
     /// The proposal may or may not be committed.
-    #[error("it is unknown whether the proposal is committed")]
+    #[error("the outcome of the proposal is unknown")]
     Unknown,
-    /// The node is stopping.
+    /// The node is shutting down.
     #[error("the node is stopping")]
     Stopping,
-    /// A broken node or a bug.
+    /// A node failure or a bug.
     #[error("{0}")]
     Internal(String),
 }

@@ -1,33 +1,34 @@
-//! Jobs that need the world outside the cluster. The leader's chores find them when they are due, and workers above this module do
-//! them.
+//! Jobs that call services outside the cluster. The leader dispatches them when they are due, and
+//! workers in higher layers run them.
 
 use roost_base::types::ShardId;
 use roost_proto::storage::{Job, JobId, job};
 use tokio::sync::mpsc;
 
-/// Jobs of one service that wait for its worker, of all shards that this node leads. Beyond it, jobs wait in their shards'
-/// timetables.
+/// Maximum number of jobs queued for one service's worker, across all shards that this node leads.
+/// Further jobs remain in their shards' timers.
 const QUEUED_JOBS_MAX: usize = 32;
-/// The provider of text messages, the push services by their numbers, webhooks, and webhooks whose last call has failed.
+/// Number of queues: the SMS provider, the push services by number, webhooks, and webhooks whose
+/// last call failed.
 const SERVICE_COUNT: usize = 7;
 
-/// A due job. It stays in the timetable until a `FinishJob` command for it is applied.
+/// A due job. It remains scheduled until a `FinishJob` command for it is applied.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExternalJob {
     /// The shard that holds the job.
     pub shard: ShardId,
-    /// The job's place in the shard's timetable.
+    /// The job's key in the shard's timers.
     pub id: JobId,
-    /// What to do, and how many attempts have failed.
+    /// The work to do and the number of failed attempts.
     pub job: Job,
 }
 
-/// A queue for each service, so that one that is down delays no other.
+/// One queue per service, so that an outage of one does not delay the others.
 #[derive(Clone, Debug)]
 pub struct JobQueues([mpsc::Sender<ExternalJob>; SERVICE_COUNT]);
 
 impl JobQueues {
-    /// The queues, and their other ends, in the order that `SERVICES` names.
+    /// Creates the queues and their receivers, in the order listed at `SERVICE_COUNT`.
     #[must_use]
     pub fn new() -> (Self, Vec<mpsc::Receiver<ExternalJob>>) {
         let mut receivers = Vec::with_capacity(SERVICE_COUNT);
@@ -39,7 +40,7 @@ impl JobQueues {
         (Self(queues), receivers)
     }
 
-    /// The queue for a job. `None` if no service does it.
+    /// Returns the queue for a job, or `None` if no service handles it.
     pub(super) fn queue_for(&self, job: &Job) -> Option<&mpsc::Sender<ExternalJob>> {
         match &job.job {
             Some(job::Job::SendPin(_)) => self.0.first(),
@@ -48,7 +49,7 @@ impl JobQueues {
                 self.0.get(usize::try_from(service).ok()?)
             }
             Some(job::Job::CallWebhook(_)) if job.failures == 0 => self.0.get(SERVICE_COUNT - 2),
-            // Programs that hang would otherwise take all places of the worker, again and again.
+            // Otherwise unresponsive webhooks would repeatedly occupy all of the worker's slots.
             Some(job::Job::CallWebhook(_)) => self.0.last(),
             _ => None,
         }

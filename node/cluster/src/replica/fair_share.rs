@@ -1,5 +1,5 @@
-//! Counts what each user has waiting at a shard's leader, so that a user that floods the leader leaves room for the
-//! others.
+//! Tracks each user's pending proposals on a shard's leader, so that a flooding user leaves
+//! capacity for the others.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,18 +7,18 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use roost_base::limits::FairShare;
 
-/// The users with counted proposals. There are never more users than proposals.
+/// Usage of each user with tracked proposals. There are never more users than proposals.
 #[derive(Debug, Default)]
 pub(super) struct UserShares(Arc<Mutex<HashMap<u64, Usage>>>);
 
-/// A user's waiting commands and their bytes.
+/// Number and total size of a user's pending commands.
 #[derive(Clone, Copy, Debug, Default)]
 struct Usage {
     commands: u64,
     bytes: u64,
 }
 
-/// What one proposal uses of its user's share. Dropping this value returns it.
+/// One proposal's part of its user's share. Released on drop.
 #[derive(Debug)]
 pub(super) struct SharePermit {
     users: Arc<Mutex<HashMap<u64, Usage>>>,
@@ -32,7 +32,8 @@ impl UserShares {
         self.0.lock().is_empty()
     }
 
-    /// Counts one more proposal of a user. `None` if the user would then hold more than remains free for the others.
+    /// Charges one more proposal to a user. Returns `None` if the user would then hold more than
+    /// remains free for the others.
     pub(super) fn try_acquire(
         &self,
         user: u64,

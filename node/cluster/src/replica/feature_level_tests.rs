@@ -1,4 +1,5 @@
-//! A leader proposes no command of a level that is not active, and no message without room on a majority of the disks.
+//! A leader proposes no command of an inactive feature level, and no message unless a majority of
+//! replicas has disk space.
 
 #![allow(clippy::unwrap_used)]
 
@@ -7,7 +8,7 @@ use roost_base::versions::FEATURE_LEVEL;
 use super::*;
 use crate::testing::{add, leader, limits, replica_config};
 
-/// A leader whose node knows this active level.
+/// Starts a leader whose node has the given active level.
 async fn replica(level: u32) -> Arc<Replica> {
     let group = leader().await;
     let limits = limits();
@@ -18,7 +19,8 @@ async fn replica(level: u32) -> Arc<Replica> {
     Replica::start(group.replica(), parts)
 }
 
-/// Proposes a command of this level as another node does. Returns the level of the state afterwards.
+/// Proposes a command of the given level, as another node would. Returns the state's resulting
+/// level.
 async fn propose(replica: &Replica, feature_level: u32) -> Result<u32, Error> {
     let proposal = Proposal {
         feature_level,
@@ -35,7 +37,7 @@ async fn leader_rejects_command_of_inactive_level() {
     assert!(matches!(rejected, Err(Error::Internal(_))), "{rejected:?}");
 }
 
-/// Goal: messages do not wait until every leader has heard that the level has risen.
+/// Messages do not have to wait until every leader has learned that the level was raised.
 #[tokio::test(start_paused = true)]
 async fn leader_adopts_sender_level_if_supported() {
     let replica = replica(0).await;
@@ -47,7 +49,8 @@ async fn leader_adopts_sender_level_if_supported() {
     assert!(matches!(newer, Err(Error::Internal(_))), "{newer:?}");
 }
 
-/// Goal: a shard rejects messages because of the disks of its own replicas, not because of other disks in the cluster.
+/// Only the disks of a shard's own replicas, not other disks in the cluster, make it reject
+/// messages.
 #[tokio::test(start_paused = true)]
 async fn messages_require_disk_space_on_majority_of_voters() {
     let group = leader().await;

@@ -1,7 +1,7 @@
-//! Budgets that hold on all nodes together, as the leader of a shard sees them.
+//! Cluster-wide rate limits, as tracked by a shard's leader.
 //!
-//! The leader keeps them in memory, so a new leader starts with full budgets. Users cannot cause
-//! that. Only the lookup budget is in the replicated state.
+//! The leader tracks them in memory, so a new leader starts with full budgets. Users cannot trigger
+//! a leader change. Only the lookup budget is part of the replicated state.
 
 use roost_proto::peer::{Charge, ChargeResponse, LookupState, ReadLookups};
 use roost_state::shard::lookup_wait_ms;
@@ -18,8 +18,8 @@ impl Replica {
         Ok(self.rate_limiter.handle_charge(request))
     }
 
-    /// Reads a user's lookup budget. No quorum confirms this read: a stale result causes at most a
-    /// retryable error, or a debt.
+    /// Reads a user's lookup budget without quorum confirmation. At worst, a stale result causes a
+    /// retryable error or an overdrawn budget.
     pub(super) fn read_lookups(&self, request: ReadLookups) -> Result<LookupState, Error> {
         if !self.is_serving() {
             return Err(Error::NotLeader { leader: None });
@@ -29,7 +29,7 @@ impl Replica {
         state.map_err(|error| self.handle_read_error(error))
     }
 
-    /// Whether the lookup budget of a user is spent.
+    /// Whether a user's lookup budget is exhausted.
     pub(super) fn is_restricted(&self, user: &str) -> Result<bool, Error> {
         let account = reader(&self.view()).account(user);
         let account = account.map_err(|error| self.handle_read_error(error))?;

@@ -1,7 +1,8 @@
-//! Notes once a day which devices are connected, so that they do not count as idle.
+//! Records once a day which devices are connected, so that they do not count as idle.
 //!
-//! A login only adds its device to a list, so it is not delayed. A device may stay connected for weeks without a new login:
-//! once a day the leader goes through all attachments, some of them at a time.
+//! A login only adds its device to a list, so it is not delayed. Because a device may stay
+//! connected for weeks without logging in again, the leader also scans all attachments once a day,
+//! one page at a time.
 
 use std::collections::BTreeSet;
 
@@ -14,28 +15,29 @@ use super::reads::DeviceLookup;
 use super::{Error, Replica, proposal};
 
 const DAY_MS: u64 = 86_400_000;
-/// Devices that wait to be recorded. Beyond it, a device is recorded later, from the list of attachments.
+/// Maximum number of devices waiting to be recorded. Further devices are recorded later, by the
+/// attachment scan.
 const PENDING_DEVICES_MAX: usize = 4096;
-/// Of these, the devices that are recorded in one round.
+/// Maximum number of pending logins recorded per round.
 const LOGINS_MAX: usize = 256;
-/// Users whose attachments are looked at in one round.
+/// Number of users whose attachments are scanned per round.
 const PAGE_USERS: usize = 64;
 
-/// The devices that have connected and are not recorded yet.
+/// Tracks devices that have connected but are not recorded yet.
 #[derive(Default)]
 pub(super) struct LastSeenTracker(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     pending: BTreeSet<(UserId, DeviceId)>,
-    /// The day on which all attachments were looked at, in days since the Unix epoch.
+    /// The day of the last complete attachment scan, in days since the Unix epoch.
     scanned_day: u64,
-    /// Today, the attachments of users up to this one were looked at.
+    /// The last user covered by today's scan.
     after: Option<UserId>,
 }
 
 impl LastSeenTracker {
-    /// Notes that a device has logged in.
+    /// Queues a device that has logged in.
     pub(super) fn record_login(&self, user: UserId, device: &Device, now_ms: u64) {
         if needs_touch(device, now_ms) {
             let mut state = self.0.lock();
@@ -45,7 +47,7 @@ impl LastSeenTracker {
         }
     }
 
-    /// Proposes the commands that record connected devices, at most one a day for each.
+    /// Proposes the commands that record connected devices, at most one per device per day.
     pub(super) async fn flush(&self, replica: &Replica) -> Result<(), Error> {
         let now_ms = replica.clock.now_ms();
         let mut proposals = Vec::new();
@@ -64,7 +66,7 @@ impl LastSeenTracker {
         try_join_all(proposals).await.map(drop)
     }
 
-    /// The devices that have logged in, and those of the next page of attachments.
+    /// Returns the devices that have logged in, plus those on the next page of attachments.
     fn next_devices(&self, replica: &Replica, today: u64) -> BTreeSet<(UserId, DeviceId)> {
         let mut state = self.0.lock();
         let logins = std::iter::from_fn(|| state.pending.pop_first());
@@ -83,7 +85,7 @@ impl LastSeenTracker {
     }
 }
 
-/// Whether it is not recorded that the device is back: today, or since its last wake-up.
+/// Whether the device has not been recorded as seen today, or since its last push notification.
 fn needs_touch(device: &Device, now_ms: u64) -> bool {
     u64::from(device.last_seen_day) < now_ms / DAY_MS || device.wake_job.is_some()
 }

@@ -1,6 +1,8 @@
-//! Hands leadership to another replica: pause proposals, wait until the target has caught up, start an election there.
+//! Leader transfer: pause proposals, wait until the target has caught up, then start an election on
+//! the target.
 //!
-//! The pause is necessary: the target's log must be as long as the leader's when the target asks for votes.
+//! The pause is necessary because the target's log must be as long as the leader's when it requests
+//! votes.
 
 use std::time::Duration;
 
@@ -12,7 +14,8 @@ use crate::peer::{Lane, Peers};
 use crate::raft::Role;
 
 impl Replica {
-    /// Whether another replica can take over soon: it has a vote, has answered lately, and lacks few entries.
+    /// Whether another replica can take over quickly: it is a voter, has responded recently, and is
+    /// nearly caught up.
     #[must_use]
     pub fn can_transfer_to(&self, target: ReplicaId) -> bool {
         let state = self.group.state().current();
@@ -21,11 +24,12 @@ impl Replica {
             && self.group.is_responsive(target)
     }
 
-    /// Hands leadership to another voter of the shard. Returns once another replica leads.
+    /// Transfers leadership to another voter of the shard. Returns once another replica leads.
     ///
     /// # Errors
-    /// [`Error::Unknown`] if the target cannot take over (proposals are not paused then), or did not do so in time. This
-    /// replica then continues to lead, or follows the elected leader.
+    /// [`Error::Unknown`] if the target cannot take over (in which case proposals are not paused)
+    /// or did not do so in time. This replica then remains the leader, or follows the newly elected
+    /// one.
     pub async fn transfer_leadership(
         &self,
         peers: &dyn Peers,
@@ -35,7 +39,7 @@ impl Replica {
         if self.group.leader_info().borrow().role != Role::Leader {
             return Ok(());
         }
-        // Do not pause proposals for nothing.
+        // Avoid pausing proposals needlessly.
         if !self.can_transfer_to(target) {
             return Err(Error::Unknown);
         }
@@ -75,7 +79,7 @@ impl Replica {
         }
         let mut lead = self.group.leader_info();
         let transferred = lead.wait_for(|lead| lead.role != Role::Leader && lead.leader.is_some());
-        // An error means that the group was dropped. That cannot happen while this replica exists.
+        // An error means that the group was dropped, which cannot happen while this replica exists.
         drop(transferred.await);
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Whether this replica leads its shard, which node does otherwise, and what a leader may serve.
+//! Leadership tracking: whether this replica leads its shard, which node does otherwise, and what a
+//! leader may serve.
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
@@ -11,18 +12,20 @@ use super::{Error, Replica, reader};
 use crate::raft::Role;
 
 impl Replica {
-    /// The node that leads the shard, as far as this replica knows. `None` while this node's disk hangs, because the
-    /// replica cannot learn of a new leader then.
+    /// Watches the node that leads the shard, as far as this replica knows. The value is `None`
+    /// while the local disk is stalled, because the replica cannot learn of a new leader then.
     #[must_use]
     pub fn leader(&self) -> watch::Receiver<Option<NodeId>> {
         self.leader.subscribe()
     }
 
-    /// Whether this replica may serve reads and attachments: it leads, has applied everything from before its term, has
-    /// heard from a quorum lately, has found no damage, and its disk answers.
+    /// Whether this replica may serve reads and attachments: it is the leader, has applied
+    /// everything from earlier terms, has had recent contact with a quorum, has detected no
+    /// corruption, and its disk is not stalled.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        // Call `silence` before `borrow`: both borrow the same watch, and nested borrows can deadlock.
+        // Call `silence` before `borrow`: both borrow the same watch, and nested borrows can
+        // deadlock.
         let has_quorum = self.group.silence() <= QUORUM_SILENCE_MAX;
         let lead = self.group.leader_info();
         let lead = lead.borrow();
@@ -33,11 +36,12 @@ impl Replica {
             && (failpoints::on(Failpoint::StaleReads) || lead.has_quorum_ack && has_quorum)
     }
 
-    /// Runs `work`, which only a leader can do, but gives up when the node's disk hangs. Then nothing can be committed or
-    /// confirmed here, and the caller should ask the next leader instead of waiting for this disk.
+    /// Runs leader-only `work`, but aborts it if the node's disk stalls. Nothing can be committed
+    /// or confirmed here during a stall, so the caller should try the next leader instead of
+    /// waiting.
     ///
     /// # Errors
-    /// [`Error::Unknown`] when the disk hangs; otherwise the errors of `work`.
+    /// [`Error::Unknown`] if the disk stalls; otherwise the errors of `work`.
     pub(super) async fn unless_disk_stalled<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
@@ -49,7 +53,8 @@ impl Replica {
         }
     }
 
-    /// Begins and ends terms of leadership. All pending work is stored in rows, so a new leader starts by scanning them.
+    /// Handles gaining and losing leadership. All pending work is stored in rows, so a new leader
+    /// starts by scanning them.
     pub(super) async fn watch_leadership(&self) {
         let mut lead = self.group.leader_info();
         let mut disk_stalled = self.disk_stalled.clone();
@@ -59,7 +64,7 @@ impl Replica {
             let (term, is_leader, leader) = {
                 let lead = lead.borrow_and_update();
                 let is_leader = lead.role == Role::Leader && lead.applied_own_term;
-                // A replica that has stopped would name the last leader forever.
+                // A stopped replica would report the last leader forever.
                 let is_current = lead.role != Role::Stopped && !stalled;
                 let leader = lead.leader.filter(|_| is_current).map(|(_, node)| node);
                 (lead.term, is_leader && !stalled, leader)
@@ -104,16 +109,16 @@ impl Replica {
                 }
             }
             Err(error) => {
-                tracing::error!(shard = %self.shard, %error, "a new leader cannot read its state")
+                tracing::error!(shard = %self.shard, %error, "new leader failed to read its state")
             }
         }
         self.trim_needed.notify_one();
         self.push_scanner.start_scan();
-        tracing::info!(shard = %self.shard, term, "this replica leads");
+        tracing::info!(shard = %self.shard, term, "became leader");
     }
 
-    /// Checks that this replica may accept new messages: it leads, its time is settled, and there is room on its disk and
-    /// on the disks of a majority.
+    /// Checks that this replica may accept new messages: it is the leader, its time has settled,
+    /// and both it and a majority have disk space.
     pub(super) fn check_accepts_messages(&self) -> Result<(), Error> {
         self.leader_term()?;
         if (self.disk_low)() || !self.majority_has_disk_space() {
@@ -122,8 +127,8 @@ impl Replica {
         self.check_clock_settled()
     }
 
-    /// Whether fewer than half of the voters' nodes report a full disk. Otherwise messages are rejected, and the full disks
-    /// only have to store acknowledgements and expiry.
+    /// Whether fewer than half of the voters' nodes report a full disk. Otherwise messages are
+    /// rejected, so that the full disks only have to store acks and expirations.
     pub(super) fn majority_has_disk_space(&self) -> bool {
         let nodes = self.group.leader_info().borrow().voting_nodes();
         let full = nodes
@@ -132,8 +137,8 @@ impl Replica {
         2 * full.count() < nodes.len()
     }
 
-    /// Returns [`Error::NotLeader`] until civil time has agreed with the wall clock, so that the router retries requests
-    /// that depend on the time.
+    /// Returns [`Error::NotLeader`] until civil time has matched the wall clock, so that the router
+    /// retries time-dependent requests.
     pub(super) fn check_clock_settled(&self) -> Result<(), Error> {
         let settled = self.clock.is_settled();
         settled.then_some(()).ok_or_else(|| self.not_leader())

@@ -1,4 +1,4 @@
-//! The behaviour of a leader while its node's disk hangs.
+//! Tests of a leader whose disk is stalled.
 
 #![allow(clippy::unwrap_used)]
 
@@ -11,9 +11,9 @@ fn add_bob() -> shard_request::Request {
     shard_request::Request::Propose(proposal::encode(add("bob")))
 }
 
-/// Goal: while a leader's disk hangs, waiting requests and new requests fail at once, so that their callers ask another
-/// node. Found by sends that waited for the disk long after another node had taken the lead. Method: a proposal that is
-/// held back, in place of a proposal whose sync does not return.
+/// While a leader's disk is stalled, pending and new requests fail immediately, so that their
+/// callers try another node. Regression: sends waited for the disk long after another node had
+/// become leader. A paused proposal stands in for one whose sync never returns.
 #[tokio::test(start_paused = true)]
 async fn leader_with_stalled_disk_fails_requests_immediately() {
     let (stalled_sender, disk_stalled) = watch::channel(false);

@@ -1,23 +1,24 @@
-//! The delay for batching. Work that no client waits for is delayed where it arises, so that several pieces leave together.
+//! The batching delay. Work that no client is waiting for is delayed at its source, so that several
+//! items are sent together.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Delays the next batch of work until [`Linger::DELAY`] after the last one.
+/// Delays the next batch of work until [`Linger::DELAY`] after the previous one.
 ///
-/// Without it, a message that is delivered online costs five log entries: the message, its acknowledgement, the receipt, the
-/// acknowledgement of the receipt, and the removal of the outbox row.
+/// Without it, a message delivered to an online user costs five log entries: the message, its ack,
+/// the receipt, the receipt's ack, and the removal of the outbox row.
 #[derive(Debug)]
 pub struct Linger {
     deadline: Instant,
 }
 
 impl Linger {
-    /// A longer delay saves nothing more: measured in `docs/PERFORMANCE.md`.
+    /// A longer delay brings no further savings; see the measurements in `docs/PERFORMANCE.md`.
     pub const DELAY: Duration = Duration::from_millis(150);
 
-    /// A delay that is over: the next batch may leave at once.
+    /// Returns a delay that has already elapsed, so the next batch may be sent immediately.
     #[must_use]
     pub fn elapsed() -> Self {
         Self {
@@ -25,7 +26,7 @@ impl Linger {
         }
     }
 
-    /// A delay that starts now: the first piece of a batch has come.
+    /// Starts a delay now, when the first item of a batch arrives.
     #[must_use]
     pub fn start() -> Self {
         Self {
@@ -33,18 +34,18 @@ impl Linger {
         }
     }
 
-    /// Starts the delay again, because a batch leaves now.
+    /// Restarts the delay when a batch is sent.
     pub fn restart(&mut self) {
         *self = Self::start();
     }
 
-    /// When the next batch may leave.
+    /// Returns the time at which the next batch may be sent.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
 
-    /// Whether the next batch may leave now.
+    /// Whether the next batch may be sent now.
     #[must_use]
     pub fn is_elapsed(&self) -> bool {
         Instant::now() >= self.deadline

@@ -1,7 +1,8 @@
-//! Periodic work of a replica. Every replica applies gathered entries and purges its log. The leader also expires
-//! messages, deletes entries that no device needs, forgets old message ids, and notes which devices are connected.
+//! A replica's periodic maintenance. Every replica applies deferred entries and purges its log. The
+//! leader also expires messages, deletes entries that no device needs, removes old dedup entries,
+//! and records which devices are connected.
 //!
-//! Each round is bounded. The remaining work is stored in rows, so the next round finds it.
+//! Each round is bounded. The remaining work is stored in rows, where the next round finds it.
 
 use std::time::Duration;
 
@@ -10,24 +11,25 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{Error, Replica};
 
-/// Time between two checks for due work.
+/// Interval between checks for due work.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two rounds in which a follower applies the gathered entries and purges log entries that all replicas
-/// have. Applying many entries at once costs a fraction of applying them one by one. The interval is short, because a new
-/// leader must apply the gathered entries before it serves.
+/// Interval at which a follower applies deferred entries and purges the log entries that all
+/// replicas have. Applying entries in bulk costs a fraction of applying them one by one. The
+/// interval is short because a new leader must apply its deferred entries before it can serve.
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(4);
-/// The shards' checks are spread over this many moments of an interval.
+/// Number of slots per interval over which the shards' checks are staggered.
 const STAGGER_SLOTS: u32 = 32;
-/// Time between two sweeps of remembered ids. Ids are forgotten by whole days.
+/// Interval between sweeps of dedup entries, which are removed a whole day at a time.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
-/// Users in one expiry command.
+/// Maximum number of users per expiry command.
 const USERS_MAX: usize = 256;
-/// Proposals in one round of one chore.
+/// Maximum number of proposals per round of one maintenance task.
 const ROUNDS_MAX: usize = 64;
 
 /// Runs until the replica stops.
 pub(super) async fn run(replica: &Replica) {
-    // The shards take turns: applying the gathered entries of all shards at once would be a load peak.
+    // Stagger the shards: applying the deferred entries of all shards simultaneously would cause a
+    // load spike.
     let offset = POLL_INTERVAL * (replica.shard().0 % STAGGER_SLOTS) / STAGGER_SLOTS;
     let mut tick = tokio::time::interval_at(Instant::now() + offset, POLL_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -41,10 +43,10 @@ pub(super) async fn run(replica: &Replica) {
         }
         let now = Instant::now();
         if now >= catch_up_at {
-            // Half a tick early, because the fourth tick may come slightly before its time.
+            // Half a tick early, because the fourth tick may fire slightly ahead of time.
             catch_up_at = now + CATCH_UP_INTERVAL - POLL_INTERVAL / 2;
             if let Err(error) = replica.group().catch_up().await {
-                tracing::error!(shard = %replica.shard(), %error, "cannot purge a log");
+                tracing::error!(shard = %replica.shard(), %error, "failed to purge the log");
             }
         }
         if !replica.is_serving() {
@@ -62,8 +64,8 @@ pub(super) async fn run(replica: &Replica) {
             Ok::<(), Error>(())
         };
         if let Err(error) = round.await {
-            // The rows are still there for the next round, or for the next leader.
-            tracing::debug!(shard = %replica.shard(), %error, "chores interrupted");
+            // The rows remain for the next round or the next leader.
+            tracing::debug!(shard = %replica.shard(), %error, "maintenance interrupted");
         }
     }
 }
@@ -74,7 +76,7 @@ async fn expire(replica: &Replica) -> Result<(), Error> {
         let due = super::reader(&replica.view())
             .due_expiries(replica.clock.now_ms(), USERS_MAX)
             .map_err(|error| replica.handle_read_error(error))?;
-        // Stop if the last command left the same users due: the next command would do the same.
+        // Stop if the last command left the same users due, because the next one would too.
         if due.is_empty() || due == previous {
             break;
         }
@@ -86,8 +88,8 @@ async fn expire(replica: &Replica) -> Result<(), Error> {
     Ok(())
 }
 
-/// Continues the deletion for each user that has entries to delete. A user that is blocked by a full outbox is tried
-/// again in the next round; the other users continue.
+/// Resumes deletion for each user with entries to delete. A user who is blocked by a full outbox is
+/// retried in the next round, without holding up the others.
 async fn trim(replica: &Replica) -> Result<(), Error> {
     let mut after = None;
     for _ in 0..ROUNDS_MAX {

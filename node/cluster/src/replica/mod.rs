@@ -1,7 +1,8 @@
-//! The replicas of this node: proposing, confirmed reads, leadership and delivery.
+//! This node's replicas: proposals, confirmed reads, leadership and delivery.
 //!
-//! A [`Replica`] is this node's copy of one shard. [`Replicas`] holds all of them and answers the router and other nodes.
-//! This module sends no requests to other shards: the router does.
+//! A [`Replica`] is this node's copy of one shard. [`Replicas`] holds all of them and serves
+//! requests from the router and from other nodes. This module sends no requests to other shards;
+//! the router does that.
 
 #[cfg(test)]
 mod account_tests;
@@ -71,7 +72,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::raft::{RaftGroup, Role, View};
 
-/// One shard's copy on this node.
+/// This node's copy of one shard.
 pub struct Replica {
     shard: ShardId,
     id: ReplicaId,
@@ -80,17 +81,17 @@ pub struct Replica {
     barrier: ReadBarrier,
     delivery: Arc<Delivery>,
     clock: Arc<ShardClock>,
-    /// From this node's settings. Only the leader's value has an effect.
+    /// From this node's settings. Only the leader's value takes effect.
     dedup_window_ms: u64,
     outbox: Arc<OutboxSignals>,
-    /// Wakes the chores when entries wait for deletion.
+    /// Wakes the maintenance task when there are entries to delete.
     trim_needed: Notify,
-    /// Wakes the work on the timetable when an external job was added, or a device needs a wake-up.
+    /// Wakes the timer task when an external job is added or a device needs a push notification.
     job_added: Notify,
     external_jobs: JobQueues,
     last_seen: LastSeenTracker,
     push_scanner: PushScanner,
-    /// What users and networks have taken of the limits that hold on all nodes together.
+    /// Per-user and per-network usage of the cluster-wide rate limits.
     rate_limiter: KeyedRateLimiter<(u64, u32)>,
     secret: ClusterSecret,
     disk_low: Arc<dyn Fn() -> bool + Send + Sync>,
@@ -105,31 +106,32 @@ pub struct Replica {
     stop: CancellationToken,
 }
 
-/// What a replica is built from.
+/// Dependencies and settings of a [`Replica`].
 pub struct ReplicaConfig {
     /// The shard that the replica belongs to.
     pub shard: ShardId,
     /// The open Raft group.
     pub group: Arc<RaftGroup>,
-    /// The secret of the cluster.
+    /// The cluster secret.
     pub secret: ClusterSecret,
-    /// Shard time.
+    /// Source of shard time.
     pub clock: Arc<ShardClock>,
-    /// What the leader passes to the state machine with every batch.
+    /// Source of the rules that the leader passes to the state machine with every batch.
     pub rules: RulesProvider,
-    /// Bounds of the proposer.
+    /// Limits for the proposer.
     pub limits: ProposerLimits,
-    /// Most attachments and watches of the shard, together.
+    /// Maximum combined number of attachments and watches on the shard.
     pub attachments_max: usize,
-    /// Wakes the outbox pump.
+    /// Wakes the outbox relay.
     pub outbox: Arc<OutboxSignals>,
-    /// Takes the jobs that need the world outside the cluster.
+    /// Queues for jobs that call services outside the cluster.
     pub external_jobs: JobQueues,
-    /// Whether this node's disk is below its reserve.
+    /// Whether this node's free disk space is below its reserve.
     pub disk_low: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// What is known of the clocks and disks of the other nodes.
+    /// Clock and disk reports from the other nodes.
     pub peer_health: Arc<PeerHealth>,
-    /// Whether a sync of this node's store takes longer than [`Timing::sync_max`](crate::raft::Timing::sync_max).
+    /// Whether a sync of this node's store is taking longer than
+    /// [`Timing::sync_max`](crate::raft::Timing::sync_max).
     pub disk_stalled: watch::Receiver<bool>,
 }
 
@@ -224,19 +226,20 @@ impl Replica {
         &self.group
     }
 
-    /// The current time. It is valid only at the leader.
+    /// Returns the current time, which is valid only on the leader.
     #[must_use]
     pub fn time(&self) -> Time {
         self.clock.now()
     }
 
-    /// The state applied so far. Only a leader may show it to clients, and only after a confirmed read.
+    /// Returns the state applied so far. Only a leader may expose it to clients, and only after a
+    /// confirmed read.
     #[must_use]
     pub fn view(&self) -> View {
         self.group.view()
     }
 
-    /// Answers a request for the shard's leader.
+    /// Handles a request addressed to the shard's leader.
     ///
     /// # Errors
     /// See [`Error`].
@@ -336,30 +339,31 @@ impl Replica {
         })
     }
 
-    /// Proposes a command and waits until it is applied here.
+    /// Proposes a command and waits until it is applied locally.
     ///
     /// # Errors
-    /// [`Error::DiskLow`] for new messages below the disk reserve; see [`Error`].
+    /// [`Error::DiskLow`] for new messages while free disk space is below the reserve; otherwise
+    /// see [`Error`].
     pub async fn propose(&self, command: command::Command) -> Result<Outcome, Error> {
         let proposal = proposal::encode(command);
         proposal::check_level(&proposal, (self.rules)().level).map_err(Error::Internal)?;
         self.propose_encoded(proposal).await
     }
 
-    /// As [`Replica::propose`], for an encoded command.
+    /// Like [`Replica::propose`], but takes an encoded command.
     ///
     /// # Errors
-    /// As [`Replica::propose`].
+    /// See [`Replica::propose`].
     pub async fn propose_encoded(&self, proposal: Proposal) -> Result<Outcome, Error> {
         if proposal.sends {
             self.check_accepts_messages()?;
         }
-        // At the start of a cluster, the first commands would otherwise be dated 1970.
+        // Otherwise a new cluster's first commands would be dated 1970.
         if proposal.needs_time {
             self.check_clock_settled()?;
         }
         if !versions::supports_level(proposal.feature_level) {
-            let reason = "this node's program is too old for the command";
+            let reason = "this node's version is too old for the command";
             return Err(Error::Internal(reason.to_owned()));
         }
         self.proposer.propose(proposal).await
@@ -368,7 +372,7 @@ impl Replica {
     /// Attaches a session; see [`Delivery::attach`].
     ///
     /// # Errors
-    /// See [`Error`]. A rejection is in the response.
+    /// See [`Error`]. Rejections are returned in the response.
     pub async fn attach(
         &self,
         request: AttachRequest,
@@ -389,7 +393,7 @@ impl Replica {
             if cursor.incarnation != row.incarnation || cursor.seq >= row.next_seq {
                 return Ok(rejected(rejection(
                     Code::BadCursor,
-                    "the cursor does not belong to this queue; connect again without a cursor",
+                    "the cursor does not belong to this queue; reconnect without a cursor",
                 )));
             }
             cursor.seq = cursor.seq.max(device.cursor_seq);
@@ -402,8 +406,8 @@ impl Replica {
         };
         let link = target.link;
         let attached = self.delivery.attach(user, &request, receipts_after, target);
-        // Check again: leadership may have ended, or the user's devices may have changed, just before the attachment was
-        // registered.
+        // Check again: leadership may have been lost, or the user's devices may have changed, just
+        // before the attachment was registered.
         if !self.is_serving() {
             self.delivery.detach(link, request.attachment);
             return Err(Error::NotLeader { leader: None });
@@ -430,8 +434,8 @@ impl Replica {
         &self.delivery
     }
 
-    /// Performs the side effects of applied commands. A follower has no attachments and signals nothing: the next leader
-    /// finds the pending work in its rows.
+    /// Performs the side effects of applied commands. A follower has no attachments and wakes no
+    /// tasks: the next leader finds the pending work in its rows.
     pub fn apply_effects(&self, effects: Effects) {
         let receipt_users = effects.receipts.iter().map(|(user, _)| user);
         self.delivery
@@ -464,8 +468,8 @@ impl Replica {
         }
     }
 
-    /// Converts the error of a read outside apply. Damage is recorded, and the supervisor then takes the replica out of
-    /// service.
+    /// Converts an error from a read outside of apply. Corruption is recorded so that the
+    /// supervisor takes the replica out of service.
     pub fn handle_read_error(&self, error: roost_state::storage::Error) -> Error {
         if matches!(error, roost_state::storage::Error::Corrupt { .. }) {
             self.corruption
@@ -475,13 +479,13 @@ impl Replica {
         Error::Internal(error.to_string())
     }
 
-    /// The damage that a read has found, if any.
+    /// Returns the corruption that a read has detected, if any.
     #[must_use]
     pub fn corruption(&self) -> Option<String> {
         self.corruption.lock().clone()
     }
 
-    /// Ends the attachments, then the replica's tasks, then its group.
+    /// Closes the attachments, then stops the replica's tasks, then its group.
     pub async fn stop(&self) {
         self.delivery.close();
         self.stop.cancel();
@@ -489,7 +493,7 @@ impl Replica {
     }
 }
 
-/// A reader for the rows of a view.
+/// Returns a reader for the rows of a view.
 #[must_use]
 pub fn reader(view: &View) -> Reader<'_> {
     Reader::new(view.store().as_ref(), view.home())

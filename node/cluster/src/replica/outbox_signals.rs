@@ -1,4 +1,5 @@
-//! Signals from the replicas to the outbox pump: which shards led here have outbox rows, and for which destinations.
+//! Wake signals from the replicas to the outbox relay: which locally led shards have outbox rows,
+//! and for which destinations.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +8,9 @@ use roost_base::metrics;
 use roost_base::types::ShardId;
 use tokio::sync::Notify;
 
-/// Signals that the pump has not taken yet. Each (source, destination) is stored once, however often it is raised. Receipts and
-/// copies have separate destinations, so the bound is twice the number of shards led here times the number of all shards.
+/// Signals that the relay has not consumed yet. Each (source, destination) pair is stored once,
+/// however often it is raised. Receipts and copies have separate destinations, so the size is
+/// bounded by twice the number of locally led shards times the total number of shards.
 #[derive(Debug)]
 pub struct OutboxSignals {
     raised: Mutex<BTreeSet<(ShardId, ShardId)>>,
@@ -27,7 +29,7 @@ impl Default for OutboxSignals {
 }
 
 impl OutboxSignals {
-    /// A shard that this node leads has rows for a destination.
+    /// Signals that a locally led shard has rows for a destination.
     pub fn raise(&self, source: ShardId, destination: ShardId) {
         {
             let mut raised = self.raised.lock();
@@ -43,7 +45,7 @@ impl OutboxSignals {
             if let Some(pair) = self.take() {
                 return pair;
             }
-            // A signal that is raised after `take` is not lost: `notify_one` stores a permit.
+            // A signal raised after `take` is not lost, because `notify_one` stores a permit.
             self.notify.notified().await;
         }
     }

@@ -1,5 +1,5 @@
-//! A command on its way to the leader. It is encoded once. What the leader must know about it is stored beside the
-//! encoded bytes.
+//! A command in transit to the leader. It is encoded once, and the metadata that the leader needs
+//! is stored alongside the encoded bytes.
 
 use prost::Message as _;
 use roost_base::admission;
@@ -8,7 +8,7 @@ use roost_proto::storage::{Command, Proposal, command};
 
 use super::error::Error;
 
-/// Encodes a command. Its leader proposes it without delay.
+/// Encodes a command that the leader proposes without delay.
 #[must_use]
 pub fn encode(command: command::Command) -> Proposal {
     let policy = admission::command(&command);
@@ -31,11 +31,11 @@ pub fn encode(command: command::Command) -> Proposal {
     }
 }
 
-/// Encodes a command whose answer may come late. Its leader may delay it for [`Linger::DELAY`](super::Linger::DELAY), so that it
-/// shares a log entry with others.
+/// Encodes a command that is not latency-sensitive. The leader may delay it by up to
+/// [`Linger::DELAY`](super::Linger::DELAY), so that it shares a log entry with others.
 ///
-/// The commands come from sessions and shards on all nodes, so only the leader can gather them. At 1,000 messages a second this
-/// halves the number of log entries.
+/// Commands come from sessions and shards on all nodes, so only the leader can batch them. At 1,000
+/// messages per second, this halves the number of log entries.
 #[must_use]
 pub fn encode_lingering(command: command::Command) -> Proposal {
     Proposal {
@@ -44,26 +44,26 @@ pub fn encode_lingering(command: command::Command) -> Proposal {
     }
 }
 
-/// Rejects, at its sender, a command in a format that not all replicas may understand yet.
+/// Rejects, on the sender, a command in a format that some replicas may not understand yet.
 ///
 /// # Errors
-/// The reason. It is a fault of the code that has made the command.
+/// Fails if the command's feature level is not active, which is a bug in the code that created it.
 pub fn check_level(proposal: &Proposal, active_level: u32) -> Result<(), String> {
     match proposal.feature_level {
         level if level <= active_level => Ok(()),
         level => Err(format!(
-            "the command needs feature level {level}, which is not active yet"
+            "the command requires feature level {level}, which is not active yet"
         )),
     }
 }
 
-/// Rejects a command that was damaged in transit.
+/// Rejects a command that was corrupted in transit.
 pub(super) fn verify_checksum(proposal: &Proposal) -> Result<(), Error> {
     if proposal.checksum == crc32c::crc32c(&proposal.command) {
         Ok(())
     } else {
         Err(Error::Internal(
-            "a command was damaged in transit and is rejected; send it again".to_owned(),
+            "the command was corrupted in transit; retry the request".to_owned(),
         ))
     }
 }

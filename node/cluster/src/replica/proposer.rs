@@ -1,8 +1,9 @@
-//! Proposes commands to a shard's log. All waiting commands go into one Raft entry, and one proposal is in flight at a
-//! time.
+//! Proposes commands to a shard's log. All queued commands are batched into one Raft entry, and one
+//! proposal is in flight at a time.
 //!
-//! Batching gives several times the throughput of one command per entry. Commands are applied in the order in which they
-//! were queued. Whether a command may be delayed to share an entry is said by its source ([`proposal`](super::proposal)).
+//! Batching gives several times the throughput of one command per entry. Commands are applied in
+//! queue order. A command's source decides whether it may be delayed to share an entry
+//! ([`proposal`](super::proposal)).
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -26,28 +27,31 @@ use super::fair_share::{SharePermit, UserShares};
 use super::linger::Linger;
 use crate::raft::{ProposeError, RaftGroup};
 
-/// Bounds of one proposal and of the queue in front of it. Every node uses the default; tests set lower ones.
+/// Limits on a single proposal and on the proposal queue. Every node uses the defaults; tests set
+/// lower values.
 #[derive(Debug, Clone, Copy)]
 pub struct ProposerLimits {
-    /// Items in one proposal. Each message and each receipt counts as one item, every other command too.
+    /// Maximum number of items per proposal. Each message, receipt or other command counts as one
+    /// item.
     pub batch_entries_max: usize,
-    /// Bytes in one proposal, unless a single command is larger.
+    /// Maximum bytes per proposal, unless a single command is larger.
     pub batch_bytes_max: u64,
-    /// Commands in the queue.
+    /// Maximum number of queued commands.
     pub pending_max: usize,
-    /// Bytes in the queue.
+    /// Maximum bytes of queued commands.
     pub pending_bytes_max: u64,
-    /// After this time the outcome of a proposal counts as unknown.
+    /// Time after which a proposal's outcome counts as unknown.
     pub timeout: Duration,
 }
 
 impl Default for ProposerLimits {
     fn default() -> Self {
         Self {
-            // Larger proposals save no more syncs, and delay the commands behind them.
+            // Larger proposals save no further syncs, and delay the commands behind them.
             batch_entries_max: 1_024,
             batch_bytes_max: 1 << 20,
-            // Four full proposals: a caller would wait too long for more. The dashboard `shards` shows this number.
+            // Four full proposals; with more, callers would wait too long. The `shards` dashboard
+            // shows this number.
             pending_max: 4_096,
             pending_bytes_max: 16 << 20,
             timeout: Duration::from_secs(5),
@@ -55,7 +59,8 @@ impl Default for ProposerLimits {
     }
 }
 
-/// What the leader writes into every batch, so that replicas with other settings and newer programs compute the same state.
+/// Parameters that the leader writes into every batch, so that replicas with different settings or
+/// newer versions compute the same state.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchRules {
     /// From this node's settings.
@@ -64,17 +69,17 @@ pub struct BatchRules {
     pub level: u32,
 }
 
-/// Returns the rules that hold now.
+/// Returns the current rules.
 pub type RulesProvider = Arc<dyn Fn() -> BatchRules + Send + Sync>;
 
-/// Back-off for callers when the queue is full, milliseconds.
+/// Backoff for callers when the queue is full, in milliseconds.
 const OVERLOAD_RETRY_MS: u64 = 50;
 
-/// A batch of this many commands is proposed without further delay. With 128 commands, users that came back at once waited a
-/// sixth longer for their queues.
+/// Number of commands at which a batch is proposed without further delay. With 128, users who
+/// reconnected simultaneously waited a sixth longer for their queues.
 const FLUSH_THRESHOLD: usize = 16;
 
-/// The queue in front of a shard's log.
+/// A shard's proposal queue.
 pub(super) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
     pending_bytes: Arc<AtomicU64>,
@@ -85,7 +90,7 @@ pub(super) struct Proposer {
 
 struct QueuedCommand {
     proposal: Proposal,
-    /// What the command uses of its user's share, if shares are counted now.
+    /// The command's part of its user's share, if shares are currently being tracked.
     _share: Option<SharePermit>,
     reply: oneshot::Sender<Result<Outcome, Error>>,
 }
@@ -95,7 +100,7 @@ impl QueuedCommand {
         self.proposal.command.len() as u64
     }
 
-    /// How long after the last proposal the command may be delayed.
+    /// Returns the maximum delay for the command, measured from the last proposal.
     fn delay(&self) -> Duration {
         if self.proposal.may_wait {
             Linger::DELAY
@@ -106,7 +111,7 @@ impl QueuedCommand {
 }
 
 impl Proposer {
-    /// Starts the task that proposes; it ends with `stop`.
+    /// Starts the proposer task, which runs until `stop` is cancelled.
     pub(super) fn start(
         shard: ShardId,
         group: Arc<RaftGroup>,
@@ -141,10 +146,10 @@ impl Proposer {
         }
     }
 
-    /// Proposes a command and waits until it is applied here.
+    /// Proposes a command and waits until it is applied locally.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] if the command was not queued; otherwise the error of the proposal.
+    /// [`Error::Overloaded`] if the command was not queued; otherwise the proposal's error.
     pub(super) async fn propose(&self, proposal: Proposal) -> Result<Outcome, Error> {
         let (reply, outcome) = oneshot::channel();
         let bytes = proposal.command.len() as u64;
@@ -171,8 +176,8 @@ impl Proposer {
         outcome.await.unwrap_or(Err(Error::Unknown))
     }
 
-    /// Counts a proposal against its user's share. `None` while the queue has ample room for all; an error if the share
-    /// is used up.
+    /// Charges a proposal to its user's share. Returns `None` while the queue has ample capacity
+    /// for everyone, and an error if the share is exhausted.
     fn acquire_share(
         &self,
         proposal: &Proposal,
@@ -197,7 +202,7 @@ impl Proposer {
         share.map(Some).ok_or(())
     }
 
-    /// Pauses or resumes proposals, for a hand-over of leadership.
+    /// Pauses or resumes proposals for a leader transfer.
     pub(super) fn set_paused(&self, paused: bool) {
         self.paused.send_replace(paused);
     }
@@ -211,9 +216,9 @@ struct ProposerTask {
     receiver: mpsc::Receiver<QueuedCommand>,
     is_paused: watch::Receiver<bool>,
     pending_bytes: Arc<AtomicU64>,
-    /// Commands taken from the queue and not proposed yet; at most `batch_entries_max`.
+    /// Commands dequeued but not yet proposed; at most `batch_entries_max`.
     buffered: VecDeque<QueuedCommand>,
-    /// When the last proposal began.
+    /// Start time of the last proposal.
     last_started: Instant,
     pending_gauge: ::metrics::Gauge,
     bytes_gauge: ::metrics::Gauge,
@@ -224,7 +229,7 @@ impl ProposerTask {
         let batch_commands = metrics::BATCH_COMMANDS.handle();
         let latency = metrics::PROPOSE_LATENCY.handle();
         while self.wait_for_batch().await {
-            // Fails only when the `Proposer` has been dropped. Then no caller waits.
+            // Fails only if the `Proposer` was dropped, in which case no caller is waiting.
             if self.is_paused.wait_for(|paused| !paused).await.is_err() {
                 return;
             }
@@ -251,9 +256,9 @@ impl ProposerTask {
         }
     }
 
-    /// Rejects all commands until the last entry is committed or the leadership ends (`settled`). The entry has no
-    /// majority, and the next entry would have none either: each retry would add an entry to the log that cannot be
-    /// purged.
+    /// Rejects all commands until the last entry is committed or leadership is lost (`settled`).
+    /// That entry has not reached a majority, and neither would the next: each retry would add a
+    /// log entry that cannot be purged.
     async fn reject_until<T>(&mut self, settled: impl Future<Output = T>) {
         let mut settled = pin!(settled);
         loop {
@@ -270,7 +275,8 @@ impl ProposerTask {
         }
     }
 
-    /// Waits until a command is due, or until there are [`ENOUGH`]. False when the queue is closed.
+    /// Waits until a command is due or [`FLUSH_THRESHOLD`] commands are buffered. Returns false if
+    /// the queue is closed.
     async fn wait_for_batch(&mut self) -> bool {
         while self.buffered.len() < FLUSH_THRESHOLD.min(self.limits.batch_entries_max) {
             let delay = self.buffered.iter().map(QueuedCommand::delay).min();
@@ -315,10 +321,10 @@ impl ProposerTask {
             if is_full && !proposals.is_empty() {
                 break;
             }
-            let next = self.buffered.pop_front().expect("front was there");
+            let next = self.buffered.pop_front().expect("the buffer is not empty");
             self.pending_bytes
                 .fetch_sub(next.bytes(), Ordering::Relaxed);
-            // Drop the command if its caller has stopped waiting: the client will send it again.
+            // Drop the command if its caller has stopped waiting; the client will resend it.
             if !next.reply.is_closed() {
                 proposals.push(next.proposal);
                 replies.push(next.reply);
@@ -372,9 +378,14 @@ fn send_replies(
 ) {
     match outcomes {
         Ok(outcomes) => {
-            assert_eq!(outcomes.len(), replies.len(), "apply answers every command");
+            assert_eq!(
+                outcomes.len(),
+                replies.len(),
+                "apply returns one outcome per command"
+            );
             for (reply, outcome) in replies.into_iter().zip(outcomes) {
-                // Sending fails if the caller has stopped waiting. The client will retry under the same id.
+                // Sending fails if the caller has stopped waiting. The client will retry with the
+                // same id.
                 drop(reply.send(Ok(outcome)));
             }
         }

@@ -36,7 +36,8 @@ fn last_log_index(group: &RaftGroup) -> u64 {
     group.state().current().last_log.unwrap()
 }
 
-/// Queues all commands while proposals are paused, then proposes them. Returns how many log entries they took.
+/// Queues all commands while proposals are paused, then resumes. Returns the number of log entries
+/// used.
 async fn propose_together(limits: ProposerLimits, commands: Vec<command::Command>) -> u64 {
     let group = leader().await;
     let proposer = start(&group, limits);
@@ -64,7 +65,7 @@ async fn batches_queued_commands_up_to_limits() {
     assert_eq!(
         propose_together(LIMITS, messages).await,
         3,
-        "messages count each, and one command is never cut"
+        "each message counts, and a command is never split"
     );
     let small = ProposerLimits {
         batch_bytes_max: 1,
@@ -73,7 +74,7 @@ async fn batches_queued_commands_up_to_limits() {
     assert_eq!(
         propose_together(small, users(3)).await,
         3,
-        "bytes count too"
+        "the byte limit applies too"
     );
 }
 
@@ -111,7 +112,7 @@ async fn full_queue_rejects_and_recovers() {
     for limits in [by_count, by_bytes] {
         let proposer = start(&group, limits);
         proposer.set_paused(true);
-        // This loop does not yield, so the proposer's task has not taken any command yet.
+        // This loop does not yield, so the proposer task has not dequeued any command yet.
         let mut pending = vec![];
         let rejected = loop {
             let mut proposed = Box::pin(proposer.propose(encode(add("bob"))));
@@ -130,7 +131,7 @@ async fn full_queue_rejects_and_recovers() {
     }
 }
 
-/// One device with large messages once took all the room of a shard.
+/// Regression: one device with large messages could fill a shard's entire queue.
 #[tokio::test(start_paused = true)]
 async fn flooding_user_leaves_capacity_for_others() {
     let group = leader().await;
@@ -179,7 +180,7 @@ async fn pause_blocks_proposals() {
     // The command whose caller has stopped waiting is not proposed.
     let outcome = proposer.propose(encode(messages("bob", 1..=1))).await;
     let Some(outcome::Outcome::Send(send)) = outcome.unwrap().outcome else {
-        panic!("not a send's outcome");
+        panic!("expected a send outcome");
     };
     assert!(send.responses[0].error.is_some(), "bob was never added");
     assert_eq!(last_log_index(&group), before + 1);
@@ -208,7 +209,7 @@ async fn lingering_commands_join_next_proposal_or_flush_after_delay() {
     assert!(proposer.propose(encode_lingering(ack())).await.is_ok());
     assert!(
         started.elapsed() < Linger::DELAY,
-        "an idle shard proposes at once"
+        "an idle shard proposes immediately"
     );
 
     let before = last_log_index(&group);

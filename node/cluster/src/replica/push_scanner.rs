@@ -1,7 +1,8 @@
-//! Finds devices that need a wake-up: messages wait for them, and they are away.
+//! Finds devices that need a push notification because they are offline and have queued messages.
 //!
-//! Only the leader knows which devices are away. It hears of new messages, and of devices that leave while messages wait. A new
-//! leader has heard nothing, so it looks through all queues once.
+//! Only the leader knows which devices are offline. It is notified of new messages, and of devices
+//! that disconnect with messages still queued. A new leader has missed those events, so it scans
+//! all queues once.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,13 +15,14 @@ use tokio::time::Instant;
 
 use super::{Error, Replica, reader};
 
-/// Devices that wait for their wake-up to be planned. If there are more, all queues are looked through again.
+/// Maximum number of devices waiting for a push notification to be scheduled. On overflow, all
+/// queues are rescanned.
 const PENDING_DEVICES_MAX: usize = 16_384;
-/// Devices in one command.
+/// Maximum number of devices per command.
 const DEVICES_MAX: usize = 256;
-/// Queues that are looked at in one round of a second.
+/// Number of queues scanned per one-second round.
 const PAGE_QUEUES: usize = 1_024;
-/// The time that clients have to attach at a new leader.
+/// Time that clients have to attach to a new leader.
 const ATTACH_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -32,15 +34,15 @@ struct State {
     scan: Option<Scan>,
 }
 
-/// A look through all queues.
+/// A scan of all queues.
 struct Scan {
     start_at: Instant,
-    /// The last queue that was looked at: its next expiry time and its user.
+    /// The last queue scanned: its next expiry time and its user.
     after: Option<(u64, UserId)>,
 }
 
 impl PushScanner {
-    /// Begins to look through all queues, because this replica leads from now on.
+    /// Starts a scan of all queues, because this replica has become the leader.
     pub(super) fn start_scan(&self) {
         let mut state = self.0.lock();
         state.pending.clear();
@@ -50,7 +52,7 @@ impl PushScanner {
         });
     }
 
-    /// Notes devices that may need a wake-up.
+    /// Queues devices that may need a push notification.
     pub(super) fn add(&self, devices: impl IntoIterator<Item = (UserId, DeviceId)>) {
         let mut state = self.0.lock();
         for device in devices {
@@ -65,7 +67,8 @@ impl PushScanner {
         }
     }
 
-    /// Plans the wake-ups that are needed now. After an error it looks through all queues again.
+    /// Schedules the push notifications that are needed now. An error triggers a rescan of all
+    /// queues.
     pub(super) async fn schedule_pushes(&self, replica: &Replica) -> Result<(), Error> {
         self.add(replica.delivery.take_detached());
         let result = self.schedule_pending(replica).await;
@@ -91,7 +94,7 @@ impl PushScanner {
         }
     }
 
-    /// Looks at the next queues, if all queues are to be looked through.
+    /// Scans the next page of queues, if a scan is in progress.
     fn scan_next_page(&self, replica: &Replica) -> Result<(), Error> {
         let after = match &self.0.lock().scan {
             Some(scan) if scan.start_at <= Instant::now() => scan.after.clone(),
@@ -123,7 +126,7 @@ impl PushScanner {
     }
 }
 
-/// Of these devices, those that are away and need a wake-up.
+/// Returns those of `devices` that are offline and need a push notification.
 fn filter_needing_push(
     replica: &Replica,
     devices: Vec<DeviceName>,

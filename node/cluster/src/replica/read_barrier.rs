@@ -1,5 +1,5 @@
-//! Confirmed reads: a quorum confirms that this replica still leads. All reads that arrive during one confirmation share
-//! the next.
+//! Confirmed reads: a quorum confirms that this replica is still the leader. All reads that arrive
+//! during one confirmation share the next one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,17 +14,17 @@ use tokio_util::sync::CancellationToken;
 use super::error::Error;
 use crate::raft::RaftGroup;
 
-/// Most reads that may wait. Further reads are rejected with a back-off.
+/// Maximum number of pending reads. Further reads are rejected with a backoff.
 const PENDING_READS_MAX: usize = 16 * 1024;
 
-/// Back-off for rejected reads, milliseconds.
+/// Backoff for rejected reads, in milliseconds.
 const OVERLOAD_RETRY_MS: u64 = 50;
 
-/// Average time between two confirmations while reads keep arriving, for example when thousands of clients reconnect at
-/// once.
+/// Average interval between confirmations under sustained reads, for example when thousands of
+/// clients reconnect simultaneously.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
-/// After a pause, confirmations may run ahead of that pace by this much: a login is two reads in a row and must not be
-/// delayed.
+/// Amount by which confirmations may run ahead of that rate after an idle period. A login makes two
+/// consecutive reads and must not be delayed.
 const BURST_ALLOWANCE: Duration = CONFIRM_INTERVAL.saturating_mul(2);
 
 /// Confirms the reads of one shard.
@@ -33,7 +33,7 @@ pub(super) struct ReadBarrier {
 }
 
 impl ReadBarrier {
-    /// Starts the task that confirms; it ends with `stop`.
+    /// Starts the confirmation task, which runs until `stop` is cancelled.
     pub(super) fn start(shard: ShardId, group: Arc<RaftGroup>, stop: CancellationToken) -> Self {
         let (sender, queue) = mpsc::channel(PENDING_READS_MAX);
         let gauge = metrics::PENDING_READS.of(shard);
@@ -41,11 +41,11 @@ impl ReadBarrier {
         Self { sender }
     }
 
-    /// Returns once a quorum has confirmed, after the start of this call, that this replica leads, and once everything
-    /// committed before is applied here.
+    /// Returns once a quorum has confirmed this replica's leadership after the start of the call,
+    /// and everything committed before then is applied locally.
     ///
     /// # Errors
-    /// [`Error::NotLeader`], [`Error::Overloaded`], [`Error::Stopping`].
+    /// [`Error::NotLeader`], [`Error::Overloaded`] or [`Error::Stopping`].
     pub(super) async fn confirm(&self) -> Result<(), Error> {
         if failpoints::on(Failpoint::StaleReads) {
             return Ok(());

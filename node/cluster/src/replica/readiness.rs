@@ -1,4 +1,4 @@
-//! Whether this node is fit to serve: its disk answers, it hears other nodes, and its replicas have caught up.
+//! Node readiness: the disk responds, other nodes are reachable, and the replicas have caught up.
 
 use parking_lot::Mutex;
 use roost_base::failure_detector::{NO_MAJORITY_MAX, PartitionDetector};
@@ -8,31 +8,33 @@ use tokio::sync::watch;
 use super::{Replica, Replicas};
 use crate::raft::Role;
 
-/// The faults that the last check of this node has found.
+/// The faults found by this node's last self-check.
 #[derive(Default)]
 pub(super) struct NodeFaults {
-    /// A sync takes longer than [`Timing::sync_max`](crate::raft::Timing::sync_max).
+    /// A sync is taking longer than [`Timing::sync_max`](crate::raft::Timing::sync_max).
     pub(super) disk_stalled: watch::Sender<bool>,
     is_partitioned: watch::Sender<bool>,
     partition_detector: Mutex<PartitionDetector>,
 }
 
-/// Returns whether the value has changed.
+/// Sets the flag and returns whether it changed.
 fn set_flag(flag: &watch::Sender<bool>, value: bool) -> bool {
     flag.send_if_modified(|flag| std::mem::replace(flag, value) != value)
 }
 
 impl Replicas {
-    /// Checks this node, and returns whether it may send heartbeats. Call this at every heartbeat interval.
+    /// Checks this node and returns whether it may send heartbeats. Call this once per heartbeat
+    /// interval.
     ///
-    /// While a sync hangs, this node can acknowledge nothing. Its replicas serve no request, callers that wait here are told to
-    /// ask another node, and without heartbeats other nodes take over its shards.
+    /// While a sync is stalled, this node cannot acknowledge anything. Its replicas serve no
+    /// requests, waiting callers are redirected to another node, and without heartbeats other nodes
+    /// take over its shards.
     pub fn check_node(&self) -> bool {
         let sync_started = self.context.syncer.outstanding_since();
         let stalled = sync_started.is_some_and(|started| started.elapsed() > self.timing.sync_max);
         if set_flag(&self.faults.disk_stalled, stalled) && stalled {
             tracing::warn!(
-                "a sync takes long; the node stops its heartbeats, so that other nodes lead its shards"
+                "disk sync stalled; pausing heartbeats so that other nodes take over this node's shards"
             );
             metrics::SYNC_STALLS.handle().increment(1);
         }
@@ -51,35 +53,37 @@ impl Replicas {
             partitioned,
         ) {
             (true, true) => {
-                tracing::warn!("this node hears no other node; it sends its clients to other nodes")
+                tracing::warn!("lost contact with all other nodes; redirecting clients to them")
             }
-            (true, false) => tracing::info!("this node hears other nodes again"),
+            (true, false) => tracing::info!("regained contact with other nodes"),
             (false, _) => {}
         }
         !stalled
     }
 
-    /// Whether this node is cut off from the others, by its last [check](Self::check_node). Clients are then better served by
-    /// the other nodes, which have elected new leaders or cannot be reached from anywhere.
+    /// Watches whether this node is partitioned from the others, as of its last
+    /// [check](Self::check_node). If so, clients are better served by the other nodes, which have
+    /// either elected new leaders or are unreachable from everywhere.
     #[must_use]
     pub fn watch_partitioned(&self) -> watch::Receiver<bool> {
         self.faults.is_partitioned.subscribe()
     }
 
-    /// Checks that this node hears other nodes, and that every replica here has heard from a leader since it was opened, and has
-    /// applied nearly all entries that it knows of. Replicas that are still moving here do not count, and neither do those of
-    /// shards that have lost their majority: the other shards need this node. Each shard with a majority still has ready nodes,
-    /// because its replicas hear each other.
+    /// Checks that this node is in contact with other nodes, and that every local replica has been
+    /// contacted by a leader since it was opened and has applied nearly all entries that it knows
+    /// of. Replicas that are still moving to this node are ignored, as are those of shards that
+    /// have lost their majority, because the other shards need this node. Every shard with a
+    /// majority still has ready nodes, because its replicas can reach each other.
     ///
     /// # Errors
-    /// What the node still waits for, as a text for the operator.
+    /// A description, for the operator, of what the node is still waiting for.
     pub fn readiness(&self) -> Result<(), String> {
         let replicas = self.all();
         if replicas.is_empty() {
-            return Err("no replica serves on this node".to_owned());
+            return Err("no replica is running on this node".to_owned());
         }
         if *self.faults.is_partitioned.borrow() {
-            let reason = "this node hears no leader and no majority of any of its shards; do most nodes run, and can it reach them?";
+            let reason = "this node has no contact with a leader or a majority of any of its shards; check that most nodes are running and reachable";
             return Err(reason.to_owned());
         }
         let placement = self.context.placement();
@@ -91,7 +95,7 @@ impl Replicas {
 }
 
 fn check_replica_ready(replica: &Replica) -> Result<(), String> {
-    /// Entries by which a ready replica may lag.
+    /// Maximum number of entries by which a ready replica may lag.
     const LAG_MAX: u64 = 1_000;
     let (shard, group) = (replica.shard(), replica.group());
     let (lag, receiving) = (group.lag_entries(), group.incoming_snapshot());
@@ -100,14 +104,14 @@ fn check_replica_ready(replica: &Replica) -> Result<(), String> {
         format!("the replica of shard {shard} has failed: {failed:?}")
     } else if let Some(receiving) = receiving {
         format!(
-            "the replica of shard {shard} is catching up by snapshot, {} bytes so far",
+            "the replica of shard {shard} is catching up from a snapshot, {} bytes so far",
             receiving.bytes
         )
     } else {
         match lag {
             Some(0..=LAG_MAX) => return Ok(()),
             _ if group.silence() > NO_MAJORITY_MAX => return Ok(()),
-            None => format!("the replica of shard {shard} has not heard from its leader yet"),
+            None => format!("the replica of shard {shard} has had no contact with its leader yet"),
             Some(_) => format!("the replica of shard {shard} is catching up"),
         }
     };

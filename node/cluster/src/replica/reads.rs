@@ -1,5 +1,5 @@
-//! Reads that a leader answers from its state. Before each answer a quorum confirms that the replica still leads. Answers for which
-//! rows suffice are made by [`queries`].
+//! Reads that a leader serves from its state. Before each response, a quorum confirms that the
+//! replica is still the leader. Responses that depend only on rows are built by [`queries`].
 
 use std::collections::HashSet;
 
@@ -19,14 +19,14 @@ use roost_state::storage::{Read, value};
 use super::delivery::device_rejection;
 use super::{Error, Replica, reader, rejection};
 
-/// Advised pause after a wrong key from a network with too many failed logins.
+/// Suggested backoff after a wrong key from a network with too many failed logins.
 const SUSPECT_RETRY_MS: u64 = 10_000;
 
-/// What an account knows of a device.
+/// The result of looking up a device in an account.
 pub(super) enum DeviceLookup {
     /// The account and the device.
     Found(Box<User>, Device),
-    /// The device with this key may have no session, for this reason.
+    /// The hash of the device's key, and the reason that it may not have a session.
     Rejected(Bytes, Code),
     /// The account or the device does not exist.
     NotFound,
@@ -40,7 +40,7 @@ impl DeviceLookup {
         }
     }
 
-    /// Why the device may have no session.
+    /// Returns the reason that the device may not have a session.
     pub(super) fn rejection(&self) -> v1::Error {
         match self {
             Self::Rejected(_, reason) => device_rejection(*reason),
@@ -52,7 +52,7 @@ impl DeviceLookup {
 }
 
 impl Replica {
-    /// Checks a device's key, and returns the device's cursor and the epoch of its new session.
+    /// Verifies a device's key, and returns the device's cursor and the epoch of its new session.
     pub(super) async fn authenticate(
         &self,
         request: &Authenticate,
@@ -61,7 +61,7 @@ impl Replica {
             self.leader_term()?;
             let record = self.find_login_device(request)?;
             if !auth::is_valid_device_key(&request.key, record.key_hash()) {
-                let reason = "too many logins have failed from this network address";
+                let reason = "too many failed logins from this network address";
                 return Ok(not_authenticated(v1::Error {
                     retryable: true,
                     retry_after_ms: SUSPECT_RETRY_MS,
@@ -102,7 +102,7 @@ impl Replica {
         })
     }
 
-    /// What an account knows of the device that logs in.
+    /// Looks up the device that is logging in.
     fn find_login_device(&self, request: &Authenticate) -> Result<DeviceLookup, Error> {
         if request.device != 0 {
             return self.device(&request.user, request.device);
@@ -113,11 +113,11 @@ impl Replica {
         let mut devices = row.iter().flat_map(|row| &row.devices);
         let stored =
             devices.find(|stored| auth::is_valid_device_key(&request.key, Some(&stored.key_hash)));
-        // An unknown number, because device numbers begin at 1.
+        // Device numbers start at 1, so 0 is never found.
         self.device(&request.user, stored.map_or(0, |stored| stored.device))
     }
 
-    /// What an account knows of a device.
+    /// Looks up a device in an account.
     pub(super) fn device(&self, user: &str, device: u32) -> Result<DeviceLookup, Error> {
         self.read_device(user, device)
             .map_err(|error| self.handle_read_error(error))
@@ -144,7 +144,7 @@ impl Replica {
         }))
     }
 
-    /// Answers a question for which the rows of the shard suffice.
+    /// Runs a query that depends only on the shard's rows.
     pub(super) async fn read<T>(
         &self,
         query: impl FnOnce(&Reader<'_>) -> Result<T, queries::Error> + Send,
@@ -156,7 +156,7 @@ impl Replica {
         })
     }
 
-    /// A user's contact list.
+    /// Returns a user's contact list.
     pub(super) async fn read_contacts(&self, request: &ReadContacts) -> Result<Contacts, Error> {
         let user = parse_user(&request.user)?;
         let contacts = self.read(|rows| Ok(rows.contacts(user.as_str())?)).await?;
@@ -166,7 +166,7 @@ impl Replica {
         })
     }
 
-    /// Returns a position in the log at or after every command that has been answered.
+    /// Returns a log position at or after every acknowledged command.
     pub(super) async fn read_log_position(&self) -> Result<LogPosition, Error> {
         self.barrier.confirm().await?;
         let end = self
@@ -179,7 +179,7 @@ impl Replica {
         })
     }
 
-    /// Whether the shard can do without a node.
+    /// Reports whether the shard retains a majority without the given node.
     pub(super) async fn read_majority(&self, without: &str) -> Result<Majority, Error> {
         self.barrier.confirm().await?;
         let state = self.group.state().current();
@@ -196,7 +196,8 @@ impl Replica {
         let remaining =
             voters.filter(|id| !is_on_node(id) && is_responsive(id) && is_caught_up(id));
         Ok(Majority {
-            // While the voters change, both the old and the new ones need a majority. That soon ends.
+            // During a membership change, both the old and the new voters need a majority. Such
+            // changes are brief.
             remains: !state.is_joint && 2 * remaining.count() > state.voters.len(),
             node_responds: state
                 .members
@@ -205,7 +206,7 @@ impl Replica {
         })
     }
 
-    /// Those of these files that the disks of nodes must have.
+    /// Returns those of the given files that must be stored on node disks.
     pub(super) async fn find_media(&self, ids: Vec<String>) -> Result<Vec<String>, Error> {
         self.barrier.confirm().await?;
         let requested: HashSet<String> = ids.into_iter().collect();
@@ -221,24 +222,26 @@ impl Replica {
             found_ids.extend(found.map(|(_, id, _)| id));
             tokio::task::yield_now().await;
         }
-        // A replica that is removed meanwhile loses its rows.
+        // Confirm again: a replica that was removed during the scan has lost its rows.
         self.barrier.confirm().await?;
         Ok(found_ids)
     }
 
-    /// The cluster's state in the meta shard. The caller already has the state of `known_epoch`.
+    /// Reads the cluster state from the meta shard. The caller already has the state as of
+    /// `known_epoch`.
     pub(super) async fn read_cluster(&self, known_epoch: u64) -> Result<ClusterState, Error> {
         self.barrier.confirm().await?;
         let view = self.view();
         let key = Key::Cluster(view.home());
         let cluster = cluster_since(view.store().as_ref(), &key, known_epoch)
             .map_err(|error| self.handle_read_error(error))?;
-        // The state is not recorded yet: the meta shard's first command is on its way.
+        // The state is not recorded yet, because the meta shard's first command is still in flight.
         cluster.ok_or(Error::Unknown)
     }
 
-    /// Passes a signal to the connected devices of its recipient, as far as the recipient allows it. Returns how many devices get
-    /// it. A signal is worth no confirmed read: a former leader has no attachments soon.
+    /// Delivers an ephemeral event to the recipient's connected devices, to the extent that the
+    /// recipient allows it. Returns the number of devices reached. This does not warrant a
+    /// confirmed read, because a deposed leader soon loses its attachments.
     pub(super) fn deliver_ephemeral(&self, request: EphemeralRequest) -> Result<u32, Error> {
         if !self.is_serving() {
             return Err(Error::NotLeader { leader: None });
@@ -273,7 +276,8 @@ fn not_authenticated(error: v1::Error) -> Authenticated {
     }
 }
 
-/// The cluster's row, or only its epoch if that is `known_epoch`: in a large cluster the row takes megabytes.
+/// Returns the cluster row, or only its epoch if that equals `known_epoch`. In a large cluster, the
+/// row is several megabytes.
 fn cluster_since(
     store: &(impl Read + ?Sized),
     key: &Key<'_>,

@@ -1,4 +1,4 @@
-//! Lets a shard whose majority is lost for good continue with the data of one replica.
+//! Recovers a shard that has permanently lost its majority from the data of a single replica.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,35 +16,37 @@ use super::{Error, Replicas};
 use crate::peer::Lane;
 use crate::raft::{self, State, Survivor};
 
-/// How long another node may take to answer. If it answers, its vote still counts.
+/// Timeout for probing another node. If the node responds, its vote still counts.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a caller waits for the end of a recovery, which copies the shard. Then it has to ask again.
+/// Maximum time that a caller waits for a recovery, which copies the shard, before it has to poll
+/// again.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A recovery that is under way.
+/// A recovery in progress.
 pub(super) type RecoveryFuture = Shared<BoxFuture<'static, Result<ReplicaId, String>>>;
 
-/// State of a voter, as its node reports it.
+/// The status of a voter, as reported by its node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum VoterStatus {
-    /// The replica runs.
+    /// The replica is running.
     Running,
-    /// The node runs without the replica, which is lost or damaged.
+    /// The node is running without the replica, which is lost or corrupt.
     Missing,
-    /// The node runs but does not report its replicas.
+    /// The node is running but does not report its replicas.
     Unknown,
-    /// The node does not answer.
+    /// The node does not respond.
     Unreachable,
 }
 
 impl Replicas {
-    /// Lets this node's replica of a shard continue alone, under a new id. What only other replicas had is lost. `None` if it takes
-    /// longer: call again. Each silent member must have left the cluster, or be among `lost`: the nodes that, as the operator says,
-    /// never return.
+    /// Makes this node's replica the shard's only voter, under a new id. Data that only other
+    /// replicas had is lost. Returns `None` if the recovery is still in progress; call again in
+    /// that case. Every unreachable member must have left the cluster or be listed in `lost`, the
+    /// nodes that the operator has declared permanently lost.
     ///
     /// # Errors
-    /// [`Error::Internal`] with the reason, for the operator, why the shard cannot be recovered now.
+    /// [`Error::Internal`], with a reason for the operator, if the shard cannot be recovered now.
     pub async fn recover(
         self: &Arc<Self>,
         shard: ShardId,
@@ -52,10 +54,12 @@ impl Replicas {
     ) -> Result<Option<ReplicaId>, Error> {
         let start = || {
             let replicas = Arc::clone(self);
-            // A task of its own, because the replica must be opened again even if the caller has gone.
+            // Use a separate task, because the replica must be reopened even if the caller goes
+            // away.
             let task = tokio::spawn(async move {
                 let recovered = replicas.recover_as_sole_voter(shard, &lost).await;
-                // An error stays until a caller has heard it. A success can be seen from the replica.
+                // An error is retained until a caller has received it. Success is evident from the
+                // replica.
                 if recovered.is_ok() {
                     replicas.recoveries.lock().remove(&shard);
                 }
@@ -77,10 +81,10 @@ impl Replicas {
         result.map(Some).map_err(Error::Internal)
     }
 
-    /// What a recovery from this node's replica of a shard would keep, and why it is not possible now.
+    /// Reports what a recovery from this node's replica would retain, and what currently blocks it.
     ///
     /// # Errors
-    /// [`Error::NoReplica`], and damage to the replica.
+    /// [`Error::NoReplica`], or [`Error::Internal`] if the replica is corrupt.
     pub async fn preview_recovery(
         &self,
         shard: ShardId,
@@ -104,7 +108,7 @@ impl Replicas {
         let end = replica.group().log_end();
         let end = end.map_err(|error| replica.handle_read_error(error))?;
         let blocked_reason = blocked_reason.await.err().unwrap_or_default();
-        // A former leader that has just restarted still takes itself for the leader.
+        // A former leader that has just restarted still considers itself the leader.
         let has_majority = state.voters == [replica.id()] || !blocked_reason.is_empty();
         Ok(RecoverResponse {
             blocked_reason,
@@ -132,7 +136,7 @@ impl Replicas {
         if self.context.health.disk_low() {
             return Err("the disk is nearly full, and a recovery copies the shard".to_owned());
         }
-        tracing::warn!(%shard, replica = %id, "the shard has lost its majority and continues with this replica alone; messages may be lost");
+        tracing::warn!(%shard, replica = %id, "the shard has lost its majority and is recovering from this replica alone; messages may be lost");
         self.close(shard).await;
         let placement = self.context.placement();
         let machine = match shard {
@@ -169,7 +173,7 @@ impl Replicas {
     }
 
     /// # Errors
-    /// The reason why the other members might still form a majority.
+    /// Fails with the reason if the other members might still form a majority.
     async fn check_majority_is_lost(
         &self,
         state: &State,
@@ -192,12 +196,12 @@ impl Replicas {
             match status {
                 VoterStatus::Unreachable if !lost.contains(node) && !placement.has_left(*node) => {
                     return Err(format!(
-                        "node {name} does not answer and may return. If its disk is lost for good, add --lost {name}"
+                        "node {name} is not responding and may come back; if its disk is permanently lost, add --lost {name}"
                     ));
                 }
                 VoterStatus::Unknown => {
                     return Err(format!(
-                        "node {name} runs but does not report its replicas; check its disk, and try again"
+                        "node {name} is running but does not report its replicas; check its disk and try again"
                     ));
                 }
                 VoterStatus::Running | VoterStatus::Missing | VoterStatus::Unreachable => {}
@@ -219,9 +223,9 @@ impl Replicas {
         }
     }
 
-    /// Tells the operator what to do about nodes that run without their replicas. They must be
-    /// stopped and named as lost: their stores may only be unmounted or set aside, and would form a
-    /// second majority if they came back.
+    /// Returns instructions for the operator about nodes that are running without their replicas.
+    /// They must be stopped and declared lost: their stores may merely be unmounted or moved aside,
+    /// and would form a second majority if they came back.
     fn format_stop_advice(&self, probes: &[(NodeId, VoterStatus)]) -> String {
         // A node has two voters while its replica is being replaced.
         let has_replica = |node: NodeId| probes.contains(&(node, VoterStatus::Running));
@@ -230,20 +234,18 @@ impl Replicas {
         let names: BTreeSet<String> = nodes.map(|node| self.node_name(node)).collect();
         let names = Vec::from_iter(names).join(",");
         format!(
-            "the shard has no majority: its replicas on {names} are missing or damaged. If you \
-             can restore the stores of these nodes, do that. Otherwise stop these nodes, and \
-             repeat the command with --lost {names}; they can then join again with empty data \
-             directories"
+            "the shard has no majority: its replicas on {names} are missing or corrupt. If you can, restore the stores of these nodes. Otherwise, stop these nodes and repeat the command with --lost {names}; they can then rejoin with empty data directories"
         )
     }
 
-    /// Asks a node whether it runs this replica.
+    /// Queries whether a node is running the given replica.
     async fn probe(&self, node: NodeId, replica: ReplicaId) -> VoterStatus {
         let request = Request {
             request: Some(request::Request::Status(StatusRequest {})),
         };
         let status = self.peers.call(node, Lane::Control, PROBE_TIMEOUT, request);
-        // A status may need the disk, so its absence alone does not show that the node is down.
+        // A status request may need the disk, so its failure alone does not prove that the node is
+        // down.
         let (status, is_reachable) = tokio::join!(status, self.is_reachable(node));
         match status.map(|response| response.response) {
             Ok(Some(response::Response::Status(status))) => {
@@ -268,7 +270,7 @@ impl Replicas {
         record.map_or_else(|| node.to_string(), |record| record.name.clone())
     }
 
-    /// Whether the node answers a request now.
+    /// Whether the node currently responds to requests.
     pub async fn is_reachable(&self, node: NodeId) -> bool {
         let request = Request {
             request: Some(request::Request::Clock(ClockRequest {})),

@@ -1,4 +1,4 @@
-//! All replicas of this node, by shard and by id.
+//! The registry of this node's replicas, by shard and by id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,52 +31,57 @@ use crate::raft::{
     GroupConfig, InitError, RaftGroup, SNAPSHOTS_MAX, SnapshotLimits, Timing, heartbeat,
 };
 
-/// Maximum number of attachments and watches at a shard's leader. It is `session.sessions_max` if that is more, so that a cluster
-/// of large nodes has room for its sessions. Beyond it, new sessions receive nothing until there is room.
+/// Maximum number of attachments and watches on a shard's leader. `session.sessions_max` applies
+/// instead if it is larger, so that a cluster of large nodes has capacity for its sessions. At the
+/// limit, new sessions receive nothing until capacity frees up.
 const ATTACHMENTS_MAX: usize = 100_000;
 
-/// Chains remembered for each sender device and recipient. A client opens one when it starts, so an older chain is seldom
-/// continued. Beyond it the chain that was idle for longest is dropped, and its client gets `UNKNOWN_PRODUCER`.
+/// Maximum number of producers tracked per sender device and recipient. A client creates one at
+/// startup, so older producers are rarely resumed. At the limit, the producer that has been idle
+/// longest is evicted, and its client gets `UNKNOWN_PRODUCER`.
 const PRODUCERS_MAX: u32 = 64;
 
-/// Devices of one user: far more than a person has. Each costs work for every message to the user. Beyond it, adding a device is
-/// rejected with `TOO_MANY_DEVICES`.
+/// Maximum number of devices per user, far more than anyone owns. Each one adds work to every
+/// message for the user. At the limit, adding a device is rejected with `TOO_MANY_DEVICES`.
 const DEVICES_MAX: u32 = 32;
 
-/// Outbox rows from one shard to another. They only gather while the other shard has no leader, and this many are a few hundred
-/// megabytes. Beyond it, acknowledgements that would add a row get the retryable `OVERLOADED`.
+/// Maximum number of outbox rows from one shard to another, a few hundred megabytes in total. Rows
+/// accumulate only while the other shard has no leader. At the limit, acks that would add a row get
+/// the retryable `OVERLOADED`.
 const OUTBOX_ROWS_MAX: u64 = 1_000_000;
 
-/// Bytes of receipts that wait for a user's devices: some 200,000 receipts. Beyond it the oldest are dropped, and a device that
-/// had not acknowledged them is told so.
+/// Maximum bytes of receipts pending for a user's devices (about 200,000 receipts). At the limit,
+/// the oldest are dropped, and devices that had not acknowledged them are notified.
 const RECEIPT_BYTES_MAX: u64 = 16 << 20;
 
-/// All replicas of this node.
+/// All replicas on this node.
 pub struct Replicas {
-    /// What all parts of this node share.
+    /// State shared by all components of this node.
     pub context: Arc<NodeContext>,
     /// The links to all nodes.
     pub peers: Arc<dyn Peers>,
-    /// What is known of the clocks and disks of the other nodes.
+    /// Clock and disk reports from the other nodes.
     pub peer_health: Arc<PeerHealth>,
-    /// Wakes the outbox pump.
+    /// Wakes the outbox relay.
     pub outbox: Arc<OutboxSignals>,
     external_jobs: (JobQueues, Mutex<Vec<mpsc::Receiver<ExternalJob>>>),
     pub(super) by_shard: RwLock<BTreeMap<ShardId, Arc<Replica>>>,
-    /// The last seen state generation of each replica. A higher one means that a snapshot was installed.
+    /// The last observed state generation of each replica. An increase means that a snapshot was
+    /// installed.
     pub(super) generations: Mutex<BTreeMap<ReplicaId, u32>>,
-    /// The recoveries of shards that are under way, and those whose failure no caller has heard yet.
+    /// Shard recoveries that are in progress, or whose failure has not been reported to a caller
+    /// yet.
     pub(super) recoveries: Mutex<BTreeMap<ShardId, RecoveryFuture>>,
     /// The shards whose gauges this node has set.
     pub(super) reported_shards: Mutex<BTreeSet<ShardId>>,
-    /// The time-outs and intervals of all groups.
+    /// The timeouts and intervals of all groups.
     pub timing: Timing,
     pub(super) snapshot_throttle: Arc<SnapshotLimits>,
     pub(super) faults: NodeFaults,
 }
 
 impl Replicas {
-    /// Creates the collection without replicas.
+    /// Creates an empty registry.
     #[must_use]
     pub fn new(context: Arc<NodeContext>, peers: Arc<dyn Peers>) -> Self {
         let config = &context.config;
@@ -104,28 +109,29 @@ impl Replicas {
         }
     }
 
-    /// The due external jobs of all shards that this node leads, for their workers: text messages, and then wake-ups for each push
-    /// service by its number. Empty if they were taken before.
+    /// Takes the workers' receivers for the due external jobs of all shards that this node leads:
+    /// SMS first, then push notifications for each push service by number, then webhooks. Empty if
+    /// they were already taken.
     ///
-    /// After each job its worker proposes a `FinishJob` command to the job's shard. Without it the job comes again after
-    /// about a minute, and also when another node leads the shard meanwhile.
+    /// After each job, the worker proposes a `FinishJob` command to the job's shard. Otherwise the
+    /// job is redispatched after about a minute, or if the shard's leader changes in the meantime.
     #[must_use]
     pub fn external_jobs(&self) -> Vec<mpsc::Receiver<ExternalJob>> {
         std::mem::take(&mut self.external_jobs.1.lock())
     }
 
-    /// The node's rate for snapshots and backups.
+    /// Returns the node's throttle for snapshots and backups.
     #[must_use]
     pub fn snapshot_throttle(&self) -> &ByteThrottle {
         &self.snapshot_throttle.rate_limiter
     }
 
-    /// Sends the heartbeats of all shards that this node leads, together.
+    /// Sends the batched heartbeats of all shards that this node leads.
     pub async fn send_heartbeats(&self) {
         heartbeat::send(self.groups(), &self.peers).await;
     }
 
-    /// Handles the heartbeats of another node.
+    /// Handles another node's heartbeats.
     pub fn handle_heartbeats(&self, heartbeats: &Heartbeats) -> HeartbeatsResponse {
         heartbeat::handle(self.groups(), heartbeats)
     }
@@ -135,11 +141,11 @@ impl Replicas {
         replicas.map(|replica| Arc::clone(replica.group()))
     }
 
-    /// Opens a replica from this node's disk and starts it. `members` initializes a group that has no log yet. Every
-    /// founding member must pass the same `members`.
+    /// Opens a replica from this node's disk and starts it. `members` initializes a group that has
+    /// no log yet. All bootstrap members must pass the same `members`.
     ///
     /// # Errors
-    /// The group's error: damage, an unknown format, or a failing disk.
+    /// Fails on corruption, an unknown format, or a disk failure.
     pub async fn open(
         self: &Arc<Self>,
         local: &LocalReplica,
@@ -186,7 +192,8 @@ impl Replicas {
         self.by_shard.write().insert(shard, Arc::clone(&replica));
         if let Some(members) = members {
             match group.initialize(members).await {
-                // The group stopped at once, because of damage or another failure. The supervisor finds out which.
+                // The group stopped immediately, because of corruption or another failure. The
+                // supervisor determines which.
                 Ok(()) | Err(InitError::Stopped) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -205,13 +212,13 @@ impl Replicas {
         }
     }
 
-    /// The replica of a shard.
+    /// Returns this node's replica of a shard.
     #[must_use]
     pub fn get(&self, shard: ShardId) -> Option<Arc<Replica>> {
         self.by_shard.read().get(&shard).cloned()
     }
 
-    /// All replicas.
+    /// Returns all replicas.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Replica>> {
         self.by_shard.read().values().cloned().collect()
@@ -225,7 +232,7 @@ impl Replicas {
         }
     }
 
-    /// Answers a request for a shard's leader.
+    /// Handles a request addressed to a shard's leader.
     ///
     /// # Errors
     /// See [`Error`].
@@ -243,7 +250,7 @@ impl Replicas {
     /// Attaches a session to a shard that this node leads.
     ///
     /// # Errors
-    /// See [`Error`]; a rejection is in the response.
+    /// See [`Error`]. Rejections are returned in the response.
     pub async fn attach(
         &self,
         request: AttachRequest,
@@ -253,32 +260,32 @@ impl Replicas {
         replica.attach(request, target).await
     }
 
-    /// Adds room to a session's window.
+    /// Adds credits to a session's window.
     pub fn grant(&self, link: LinkId, grant: &Grant) {
         if let Some(replica) = self.get(ShardId(grant.shard)) {
             replica.delivery().grant(link, grant);
         }
     }
 
-    /// Removes the attachment of a session that has ended. The request does not name the shard, so all replicas are
-    /// asked.
+    /// Removes the attachment of a session that has ended. The request does not identify the shard,
+    /// so all replicas are checked.
     pub fn detach(&self, link: LinkId, detach: &Detach) {
         for replica in self.by_shard.read().values() {
             replica.delivery().detach(link, detach.attachment);
         }
     }
 
-    /// Removes all attachments that came over a closed link.
+    /// Removes all attachments of a closed link.
     pub fn handle_link_closed(&self, link: LinkId) {
         for replica in self.by_shard.read().values() {
             replica.delivery().handle_link_closed(link);
         }
     }
 
-    /// Answers another replica's Raft request, if the requested replica is on this node.
+    /// Handles a Raft request from another replica, if the target replica is on this node.
     ///
     /// # Errors
-    /// [`Error::NoReplica`]: this node has no replica with this id, or the replica has failed.
+    /// [`Error::NoReplica`] if this node has no replica with that id, or the replica has failed.
     pub async fn handle_raft(&self, request: RaftRequest) -> Result<RaftResponse, Error> {
         let replica = self
             .by_id(ReplicaId(request.replica))
@@ -286,11 +293,11 @@ impl Replicas {
         replica.group().handle(request).await.map_err(Error::from)
     }
 
-    /// Starts an election to take over leadership. The old leader calls this after it has paused proposals and this
-    /// replica has caught up.
+    /// Starts an election to take over leadership. The old leader requests this once it has paused
+    /// proposals and this replica has caught up.
     ///
     /// # Errors
-    /// [`Error::NoReplica`].
+    /// [`Error::NoReplica`] if the replica is not running on this node.
     pub async fn start_election(&self, id: ReplicaId) -> Result<(), Error> {
         self.by_id(id)
             .ok_or(Error::NoReplica)?
@@ -318,8 +325,8 @@ impl Replicas {
         }
     }
 
-    /// The clock of a shard. Only the nodes that hold the shard's replicas now confirm its time, so a shard with a
-    /// majority needs no other node.
+    /// Creates a shard's clock. Only the nodes that currently host the shard's replicas confirm its
+    /// time, so a shard with a majority depends on no other node.
     fn shard_clock(&self, group: &RaftGroup) -> ShardClock {
         let peer_health = Arc::clone(&self.peer_health);
         let lead = group.leader_info();
@@ -329,8 +336,8 @@ impl Replicas {
         })
     }
 
-    /// One replica's share of the node's log cache. This node may have a replica of each user shard and of the meta
-    /// shard.
+    /// Returns one replica's share of the node's log cache. This node may host a replica of every
+    /// user shard and of the meta shard.
     fn log_cache_bytes_max(&self) -> usize {
         let shares = u64::from(self.context.placement().shards) + 1;
         usize::try_from(self.context.config.storage.log_cache_bytes() / shares)
@@ -350,7 +357,8 @@ impl Replicas {
         })
     }
 
-    /// A proposal may take half of a client's request, so that the request can then be sent to another leader.
+    /// A proposal may use half of the client request timeout, which leaves time to retry the
+    /// request on another leader.
     fn proposer_limits(&self) -> ProposerLimits {
         ProposerLimits {
             timeout: self.context.request_timeout / 2,
@@ -359,7 +367,7 @@ impl Replicas {
     }
 }
 
-/// The limits that a leader with these settings writes into its batches.
+/// Returns the limits that a leader with these settings writes into its batches.
 #[must_use]
 pub fn limits(config: &Config) -> Limits {
     let (queue, sms, session) = (&config.queue, &config.sms, &config.session);
@@ -379,19 +387,20 @@ pub fn limits(config: &Config) -> Limits {
     }
 }
 
-/// Why a replica cannot be opened.
+/// An error from opening a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Damage, an unknown format, or a failing disk.
+    /// Corruption, an unknown format, or a disk failure.
     #[error(transparent)]
     Storage(#[from] roost_state::storage::Error),
-    /// The group could not be initialized with its founding members.
+    /// The group could not be initialized with its bootstrap members.
     #[error(transparent)]
     Bootstrap(#[from] crate::raft::InitError),
 }
 
 impl OpenError {
-    /// The damage, if the replica is damaged. The replica must then be replaced; the node continues without it.
+    /// Returns a description if the replica is corrupt. It must then be replaced; the node
+    /// continues without it.
     #[must_use]
     pub fn corruption(&self) -> Option<String> {
         match self {

@@ -1,4 +1,4 @@
-//! Status and gauges of a node's replicas, for the operator.
+//! Operator-facing status and gauges of a node's replicas.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use super::clock::Time;
 use super::{Replica, Replicas};
 use crate::raft::{Role, State};
 
-/// What each replica reports about its shard.
+/// Gauges that every replica reports for its shard.
 static REPLICA_GAUGES: [&Gauge; 6] = [
     &metrics::RAFT_ROLE,
     &metrics::RAFT_TERM,
@@ -24,7 +24,7 @@ static REPLICA_GAUGES: [&Gauge; 6] = [
     &metrics::LOG_BYTES,
     &metrics::PLACED_REPLICAS,
 ];
-/// What only the leader reports. Otherwise every queue would be counted once for each replica.
+/// Gauges that only the leader reports. Otherwise every queue would be counted once per replica.
 static LEADER_GAUGES: [&Gauge; 8] = [
     &metrics::TIME_AHEAD,
     &metrics::QUEUE_ENTRIES,
@@ -37,13 +37,13 @@ static LEADER_GAUGES: [&Gauge; 8] = [
 ];
 
 impl Replicas {
-    /// The role and progress of every replica, for the operator.
+    /// Returns the role and progress of every replica, for the operator.
     #[must_use]
     pub fn status(&self) -> Vec<ReplicaStatus> {
         self.all().iter().map(|replica| status(replica)).collect()
     }
 
-    /// Brings the gauges of every shard up to date.
+    /// Updates the gauges of every shard.
     pub fn update_metrics(&self) {
         let all = self.all();
         metrics::SENDING_SNAPSHOTS
@@ -71,7 +71,8 @@ impl Replicas {
         }
     }
 
-    /// Sets the gauges of shards to 0 whose replica has left this node. Otherwise they would show its last state for ever.
+    /// Zeroes the gauges of shards whose replica has left this node. Otherwise they would report
+    /// its last state forever.
     fn reset_moved_gauges(&self, current: BTreeSet<ShardId>) {
         let before = std::mem::replace(&mut *self.reported_shards.lock(), current.clone());
         for shard in before.difference(&current) {
@@ -82,7 +83,7 @@ impl Replicas {
     }
 }
 
-/// Counts what the batch of a leader has done.
+/// Records metrics for the effects of a batch applied on the leader.
 pub(super) fn record_effect_metrics(effects: &Effects) {
     metrics::DROPPED_RECEIPTS
         .handle()
@@ -128,8 +129,8 @@ pub(super) fn record_effect_metrics(effects: &Effects) {
 fn update_group_gauges(replica: &Replica, state: &State, placed_replicas: usize) {
     let (shard, group) = (replica.shard(), replica.group());
     let role = reported_role(replica, state);
-    // While the lag is unknown, report the entries in the replica's own log that are not applied yet. The node is not ready
-    // until the lag is known.
+    // While the lag is unknown, report the number of unapplied entries in the replica's own log.
+    // The node is not ready until the lag is known.
     let lag = group.lag_entries().unwrap_or_else(|| {
         let (last, applied) = (state.last_log, state.last_applied);
         last.unwrap_or_default()
@@ -178,7 +179,8 @@ fn update_leader_gauges(replica: &Replica, is_leader: bool) {
     }
 }
 
-/// Age of the oldest entry, in shard time, because entries are dated in shard time when they are accepted.
+/// Returns the age of the oldest entry in shard time, which is the clock that timestamps accepted
+/// entries.
 fn oldest_entry_age_ms(reader: &Reader<'_>, time: Time) -> u64 {
     let oldest = reader.oldest_accepted_ms().ok().flatten();
     oldest.map_or(0, |oldest| time.shard_ms.saturating_sub(oldest))
@@ -215,7 +217,7 @@ fn status(replica: &Replica) -> ReplicaStatus {
     }
 }
 
-/// A leader that hears no majority serves no user, and is shown as a candidate.
+/// A leader without contact to a majority serves no users, so it is reported as a candidate.
 fn reported_role(replica: &Replica, state: &State) -> Role {
     match state.role {
         Role::Leader if replica.group().silence() > QUORUM_SILENCE_MAX => Role::Candidate,
@@ -233,7 +235,7 @@ fn role_name(role: Role) -> &'static str {
     }
 }
 
-/// The codes are listed in the description of the metric `roost_raft_role`.
+/// The codes are listed in the description of the `roost_raft_role` metric.
 fn role_code(role: Role) -> f64 {
     match role {
         Role::Stopped => 0.0,
@@ -258,8 +260,9 @@ mod tests {
 
     use crate::testing::{MockPeers, SHARD, node, replicas};
 
-    /// Regression: a node went on reporting the last role of a replica that had moved away. So the shard seemed to have more
-    /// replicas than others for as long as the process ran, and a leader that it no longer had.
+    /// Regression: a node kept reporting the last role of a replica that had moved away. Until the
+    /// process exited, the shard appeared to have an extra replica, and a leader that it no longer
+    /// had.
     #[tokio::test]
     async fn resets_gauges_of_removed_replica() {
         let replicas = replicas(&Arc::new(MockPeers::new(|_, _| None)));

@@ -1,5 +1,5 @@
-//! The leader's work on the shard's timetable. It does internal jobs by `RunJob` commands, and hands external jobs to
-//! their worker. This is apart from the other chores, because a user waits for a PIN.
+//! The leader's timer task. It runs internal jobs with `RunJob` commands and dispatches external
+//! jobs to their workers. It is separate from maintenance because a user may be waiting for a PIN.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,16 +11,17 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::maintenance::has_more;
 use super::{Error, ExternalJob, Replica, reader};
 
-/// Time between two looks at the timetable. A new external job does not wait for it.
+/// Interval between checks for due jobs. A new external job does not wait for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A worker that has not finished a job within this time gets it again. A text message may then be sent twice.
+/// Time after which an unfinished job is dispatched again. An SMS may then be sent twice.
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
-/// Jobs that are read at a time.
+/// Number of jobs read at a time.
 const PAGE_JOBS: usize = 256;
-/// Pages in one round.
+/// Maximum number of pages per round.
 const ROUNDS_MAX: usize = 64;
 
-/// When each job was handed to the worker, by due time and number. Only jobs of the last [`WORK_MAX`].
+/// The dispatch time of each job, keyed by due time and number. Covers only the last
+/// [`JOB_TIMEOUT`].
 type Dispatched = BTreeMap<(u64, u64), Instant>;
 
 /// Runs until the replica stops.
@@ -42,14 +43,14 @@ pub(super) async fn run(replica: &Replica) {
             run_due_jobs(replica, &mut dispatched, &mut after).await
         };
         if let Err(error) = round.await {
-            // The jobs are still there for the next round, or for the next leader.
-            tracing::debug!(shard = %replica.shard(), %error, "work on the timetable interrupted");
+            // The jobs remain for the next round or the next leader.
+            tracing::debug!(shard = %replica.shard(), %error, "timer processing interrupted");
         }
     }
 }
 
-/// Looks at due jobs after `after`. While a service is down, its jobs are many. Then the next round continues behind them, so that the
-/// others have their turn.
+/// Processes the due jobs after `after`. Jobs pile up while their service is down, so the next
+/// round resumes after them to avoid starving the others.
 async fn run_due_jobs(
     replica: &Replica,
     dispatched: &mut Dispatched,
@@ -89,7 +90,8 @@ async fn run_due_jobs(
     Ok(())
 }
 
-/// Hands a job to its worker. If too many jobs wait for the worker, this one is tried again in the next round.
+/// Dispatches a job to its worker. If the worker's queue is full, the job is retried in the next
+/// round.
 fn dispatch(replica: &Replica, dispatched: &mut Dispatched, id: JobId, job: Job) {
     let Some(queue) = replica.external_jobs.queue_for(&job) else {
         return;

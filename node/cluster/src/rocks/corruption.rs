@@ -1,9 +1,9 @@
-//! Marks a store as damaged, and moves a damaged store aside.
+//! Marks a store as corrupt, and moves a corrupt store aside.
 //!
-//! Damage that a compaction or a flush finds does not belong to a single replica, and RocksDB rejects all writes after
-//! it. The next start might not notice the damage and would end the same way later. So the mark `DAMAGED` stays in the
-//! store's directory, and the store rejects to open. A store that is set aside keeps all of its files, including the
-//! mark.
+//! Corruption detected by a compaction or flush is not confined to a single replica, and RocksDB
+//! rejects all writes afterward. The next start might not notice it and would later fail the same
+//! way. A `CORRUPTION_KEYWORD` marker is therefore left in the store directory, which prevents the
+//! store from opening. A store that is moved aside retains all of its files, including the marker.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -11,11 +11,11 @@ use std::path::Path;
 
 use super::{Error, OpenError, crash_points, file_error, lock};
 
-/// The text of this file is for the operator.
+/// The contents of this file are meant for the operator.
 const MARKER_NAME: &str = "DAMAGED";
 
-/// Writes the mark that makes the store reject to open from now on. Errors are only logged: without the mark the damage
-/// is found again.
+/// Writes the marker that prevents the store from opening. Errors are only logged, because without
+/// the marker the corruption is simply detected again.
 pub fn mark_corrupt(dir: &Path, reason: &str) {
     let written = File::create(dir.join(MARKER_NAME)).and_then(|mut file| {
         writeln!(file, "{reason}")?;
@@ -23,11 +23,11 @@ pub fn mark_corrupt(dir: &Path, reason: &str) {
         File::open(dir)?.sync_all()
     });
     if let Err(error) = written {
-        tracing::error!(%error, "the mark of a damaged store could not be written");
+        tracing::error!(%error, "failed to write the store's corruption marker");
     }
 }
 
-/// Rejects a store that is marked as damaged.
+/// Rejects a store that is marked as corrupt.
 pub(super) fn check(dir: &Path) -> Result<(), OpenError> {
     let marker = dir.join(MARKER_NAME);
     match fs::read(&marker) {
@@ -40,12 +40,13 @@ pub(super) fn check(dir: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Moves the whole store to `aside` by one durable rename. Nothing may exist at `aside`.
+/// Moves the entire store to `aside` with one durable rename. `aside` must not exist.
 ///
 /// # Errors
-/// [`OpenError::InUse`], or [`OpenError::File`].
+/// [`OpenError::InUse`] if the store is open, or [`OpenError::File`] if a file operation fails.
 pub fn set_aside(dir: &Path, aside: &Path) -> Result<(), OpenError> {
-    // Held until the move is done: a store that another process has opened meanwhile is not moved.
+    // Held until the move completes, so that a store that another process has since opened is not
+    // moved.
     let _lock = lock(dir)?;
     fs::rename(dir, aside).map_err(file_error("setting aside", dir))?;
     crash_points::passed("the store is set aside");

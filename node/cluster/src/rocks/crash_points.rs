@@ -1,5 +1,5 @@
-//! Steps on disk between which a crash may happen. Tests look at the disk after each step; other builds do nothing
-//! here.
+//! Crash points between disk operations. Tests inspect the disk at each one; in other builds they
+//! are no-ops.
 
 /// Does nothing outside tests.
 #[cfg(not(any(test, feature = "test-util")))]
@@ -18,7 +18,7 @@ mod watched {
         static WATCHER: RefCell<Option<Watcher>> = const { RefCell::new(None) };
     }
 
-    /// Calls the watcher of this thread, if there is one.
+    /// Calls this thread's watcher, if any.
     pub fn passed(step: &'static str) {
         WATCHER.with_borrow_mut(|watcher| {
             if let Some(watcher) = watcher {
@@ -27,7 +27,7 @@ mod watched {
         });
     }
 
-    /// Calls `watcher` after each step that `run` takes in this thread.
+    /// Calls `watcher` at each crash point that `run` reaches on this thread.
     pub fn watch<T>(watcher: impl FnMut(&'static str) + 'static, run: impl FnOnce() -> T) -> T {
         WATCHER.set(Some(Box::new(watcher)));
         let result = run();

@@ -1,15 +1,17 @@
-//! Notes where messages and names of users have been deleted and may still be in files: one note for each series of rows
-//! (a queue, the receipts of a user, the outbox rows for a destination), and for each deleted range.
+//! Tracks key ranges in which messages and user names were deleted but may still exist in files:
+//! one range per series of rows (a queue, a user's receipts, the outbox rows for a destination),
+//! and one per range deletion.
 //!
-//! A note is made before the deletion is written. Its row (`Key::Deleted`) is written with the deletion, so a restarted
-//! node knows what is left to reclaim. The note is removed after [`reclaim`](super::purge) has compacted its range.
-//! In memory the note of a series covers only the deleted rows. Its row names the whole series, so it is written once
-//! and not with every ack. Other single rows have no note, because they hold neither a message nor the name of another
-//! user: RocksDB's own compactions remove their bytes.
+//! A range is recorded before the deletion is written. Its row (`Key::DeletedRange`) is written
+//! together with the deletion, so a restarted node knows what remains to be purged. The record is
+//! removed once the [purge](super::purge) has compacted its range. In memory, the range of a series
+//! covers only the deleted rows. Its row covers the entire series, so that it is written once
+//! rather than with every ack. Other single rows are not tracked, because they contain neither a
+//! message nor another user's name; RocksDB's own compactions remove their bytes.
 //!
-//! When an account is erased, the range of its own row is deleted. The user's name may then still be in the keys of old
-//! expiry rows. They are anywhere among the expiry rows of that shard, so all of these get a note. There are few: at most
-//! one for each queue that is not empty.
+//! When an account is erased, the range of its own row is deleted. The user's name may still appear
+//! in the keys of old expiry rows. These can be anywhere among the shard's expiry rows, so all of
+//! those are tracked. There are few of them: at most one per non-empty queue.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -20,22 +22,24 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, Column, Error, Op, Rows, keys, value};
 
-/// Above this number each note is merged with its neighbour, and reclaiming also covers the keys between them.
+/// Maximum number of tracked deleted ranges. Above it, each range is merged with its neighbor, and
+/// the purge also covers the keys between them.
 pub(super) const RANGES_MAX: usize = 32_768;
 
-/// See the module.
+/// The deleted ranges that await purging; see the module docs.
 #[derive(Default)]
 pub(super) struct DeletedRanges {
     ranges: Mutex<RangeSet>,
-    /// Held shared from the note of a deletion until its write. Held exclusively where no deletion may be in progress.
+    /// Held shared from the recording of a deletion until it is written. Held exclusively while no
+    /// deletion may be in progress.
     writes: RwLock<()>,
 }
 
 #[derive(Default)]
 struct RangeSet {
-    /// By column and start of the range in their row.
+    /// Keyed by column and by the range start stored in the row.
     pending: BTreeMap<(Column, Bytes), DeletedRange>,
-    /// Row ends of the notes that are being reclaimed. A new row under the same key must not have a lower end.
+    /// Row ends of the ranges being purged. A new row under the same key must not have a lower end.
     purging: BTreeMap<(Column, Bytes), Bytes>,
 }
 
@@ -43,9 +47,10 @@ struct RangeSet {
 struct DeletedRange {
     /// The deleted keys.
     range: Range<Bytes>,
-    /// The end of the range in its row.
+    /// The range end stored in the row.
     row_end: Bytes,
-    /// The number of the next frozen view at the last deletion: views with lower numbers need the deleted rows.
+    /// The next snapshot number at the time of the last deletion. Snapshots with lower numbers
+    /// still need the deleted rows.
     next_view: u64,
 }
 
@@ -62,14 +67,14 @@ impl PurgeRange {
         (self.column, self.deleted.range.clone())
     }
 
-    /// Whether the range begins with the row of a user whose account was erased.
+    /// Whether the range starts with the row of a user whose account was erased.
     pub(super) fn is_erased_user(&self) -> bool {
         self.column == Column::State && keys::is_user(&self.start)
     }
 }
 
 impl DeletedRanges {
-    /// Reads the notes that an earlier process left.
+    /// Loads the ranges that an earlier process recorded.
     pub(super) fn load(&self, rows: Rows<'_>) -> Result<(), Error> {
         let mut state = self.ranges.lock();
         for row in rows {
@@ -77,7 +82,7 @@ impl DeletedRanges {
             let Key::DeletedRange(column, start) = Key::decode(Column::Node, &key)? else {
                 continue;
             };
-            let end = value::decode_raw("note of a deletion", &key, value)?;
+            let end = value::decode_raw("deleted range", &key, value)?;
             let start = Bytes::copy_from_slice(start);
             let tracked = DeletedRange {
                 range: start.clone()..end.clone(),
@@ -89,7 +94,8 @@ impl DeletedRanges {
         Ok(())
     }
 
-    /// Notes a batch's deletions, and adds the notes' rows to it. Hold the returned guard until the batch is written.
+    /// Records a batch's deletions and adds their tracking rows to it. Hold the returned guard
+    /// until the batch is written.
     pub(super) fn record(
         &self,
         batch: &mut Batch,
@@ -131,18 +137,18 @@ impl DeletedRanges {
         Some(writes)
     }
 
-    /// Number of notes, without those that are being reclaimed.
+    /// Returns the number of tracked ranges, excluding those being purged.
     pub(super) fn ranges(&self) -> usize {
         self.ranges.lock().pending.len()
     }
 
-    /// While the returned guard is held, no deletion is between its note and its write.
+    /// While the returned guard is held, no deletion is recorded but not yet written.
     pub(super) fn pause(&self) -> RwLockWriteGuard<'_, ()> {
         self.writes.write()
     }
 
-    /// Takes the notes whose deleted rows no view from `oldest_view` on needs. Also returns the number of notes that
-    /// remain.
+    /// Takes the ranges whose deleted rows are not needed by any snapshot from `oldest_view` on.
+    /// Also returns the number of ranges that remain.
     pub(super) fn begin_purge(&self, oldest_view: u64) -> (Vec<PurgeRange>, usize) {
         let _pause = self.pause();
         let mut state = self.ranges.lock();
@@ -165,7 +171,8 @@ impl DeletedRanges {
         (purging.collect(), remaining)
     }
 
-    /// Ends what [`Deleted::take`] began: deletes the rows of the reclaimed notes, unless more has been deleted there.
+    /// Completes [`DeletedRanges::begin_purge`]: deletes the rows of the purged ranges, unless more
+    /// has since been deleted there.
     pub(super) fn finish_purge<E>(
         &self,
         purging: &[PurgeRange],
@@ -184,7 +191,7 @@ impl DeletedRanges {
         write(batch)
     }
 
-    /// Ends a reclaiming that failed: the taken notes are added again. Their rows still exist.
+    /// Restores the taken ranges after a failed purge. Their rows still exist.
     pub(super) fn abort_purge(&self, purging: Vec<PurgeRange>) {
         let mut state = self.ranges.lock();
         state.purging.clear();
@@ -221,7 +228,7 @@ impl RangeSet {
         self.insert(position, tracked, rows);
     }
 
-    /// Adjacent ranges, as from purging a log, share one note.
+    /// Adjacent ranges, such as those from purging a log, are merged.
     fn add_range(
         &mut self,
         column: Column,
@@ -315,9 +322,9 @@ mod tests {
         state.any(|tracked| tracked.range.contains(key))
     }
 
-    /// Goal: the number of notes stays within its bound, and no deletion is forgotten, neither in memory nor after a
-    /// restart. Method: delete entries of more users than there may be notes, and check every hundredth. A second
-    /// instance reads the rows from a store.
+    /// The number of ranges stays within its limit and no deletion is lost, either in memory or
+    /// after a restart. The test deletes entries of more users than the limit allows, and checks
+    /// every hundredth.
     #[test]
     fn merges_ranges_at_limit_without_losing_coverage() {
         let (deleted, store) = (DeletedRanges::default(), MemoryStore::new());
@@ -348,8 +355,8 @@ mod tests {
         assert_eq!(rows().count(), 0);
     }
 
-    /// Goal: a deletion during a reclaiming keeps its note, and the work of a reclaiming that does not finish is not
-    /// forgotten. Method: take a note that covers several queues, delete from one of them again, restart.
+    /// A deletion during a purge stays tracked, and the ranges of an unfinished purge survive a
+    /// restart.
     #[test]
     fn deletion_during_purge_stays_tracked() {
         let (deleted, store) = (DeletedRanges::default(), MemoryStore::new());

@@ -1,4 +1,5 @@
-//! The device under a data directory: how full it is, and whether it returns what was written.
+//! Checks on the device under a data directory: its free space, and whether it returns what was
+//! written.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -8,26 +9,26 @@ use rustix::fs::{Advice, fadvise, statvfs};
 
 use super::{Error, OpenError, file_error};
 
-/// Exists after a failed write or sync. The text of this file is for the operator.
+/// Marker file that exists after a failed write or sync. Its contents are meant for the operator.
 const FAILURE_MARKER_NAME: &str = "SYNC_FAILED";
 const TEST_FILE_NAME: &str = "DEVICE_TEST";
 const TEST_BYTES: usize = 1 << 20;
 
-/// Room on a device.
+/// Free and total space on a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Bytes that this process may still write.
+    /// Bytes available to this process.
     pub available_bytes: u64,
     /// The size of the file system.
     pub total_bytes: u64,
-    /// Inodes that this process may still take: each file needs one.
+    /// Inodes available to this process. Each file needs one.
     pub available_inodes: u64,
-    /// All inodes; 0 if the file system creates inodes on demand.
+    /// Total number of inodes; 0 if the file system allocates them on demand.
     pub total_inodes: u64,
 }
 
 impl DiskSpace {
-    /// The free share of bytes or of inodes, whichever is smaller.
+    /// Returns the free fraction of bytes or of inodes, whichever is smaller.
     #[must_use]
     pub fn free_ratio(&self) -> f64 {
         let bytes = self.available_bytes as f64 / self.total_bytes.max(1) as f64;
@@ -38,13 +39,13 @@ impl DiskSpace {
     }
 }
 
-/// Room on the device that holds this path.
+/// Returns the space on the device that contains `path`.
 ///
 /// # Errors
 /// [`Error::Io`] if the system call fails.
 pub fn disk_space(path: &Path) -> Result<DiskSpace, Error> {
     let stat = statvfs(path).map_err(|error| Error::Io {
-        action: "asking for disk space",
+        action: "querying disk space",
         message: error.to_string(),
     })?;
     Ok(DiskSpace {
@@ -55,11 +56,11 @@ pub fn disk_space(path: &Path) -> Result<DiskSpace, Error> {
     })
 }
 
-/// Writes the mark that makes the next start test the device. Errors are only logged: the device may reject every
-/// write.
+/// Writes the marker that makes the next start test the device. Errors are only logged, because the
+/// device may be rejecting all writes.
 pub(super) fn record_failure(dir: &Path, error: &Error) {
     let text = format!(
-        "{error}\nThe next start tests this device, and removes this file if the test passes.\n"
+        "{error}\nThe next start will test this device and remove this file if the test passes.\n"
     );
     let written = File::create(dir.join(FAILURE_MARKER_NAME)).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
@@ -67,11 +68,11 @@ pub(super) fn record_failure(dir: &Path, error: &Error) {
         File::open(dir)?.sync_all()
     });
     if let Err(error) = written {
-        tracing::error!(%error, "the mark of a failed sync could not be written");
+        tracing::error!(%error, "failed to write the sync failure marker");
     }
 }
 
-/// After a failed sync: tests the device, and removes the mark if it passes.
+/// Tests the device if an earlier sync failed, and removes the marker if it passes.
 pub(super) fn check_after_failure(dir: &Path) -> Result<(), OpenError> {
     let marker = dir.join(FAILURE_MARKER_NAME);
     if !marker.exists() {
@@ -81,19 +82,19 @@ pub(super) fn check_after_failure(dir: &Path) -> Result<(), OpenError> {
         path: dir.to_owned(),
         detail: error.to_string(),
     })?;
-    tracing::warn!("a sync failed here before; the device has passed its test, starting");
+    tracing::warn!("a sync failed on this device earlier; starting because it passed its test");
     fs::remove_file(&marker).map_err(file_error("removing", &marker))
 }
 
 fn write_and_read_back(path: &Path) -> io::Result<()> {
     let result = write_and_compare(path);
-    // Also after a failure: the test file must not fill the disk further.
+    // Remove the test file even after a failure, so that it does not fill the disk further.
     let removed = fs::remove_file(path);
     result.and(removed)
 }
 
 fn write_and_compare(path: &Path) -> io::Result<()> {
-    // A pattern in which no two pages are the same.
+    // A pattern in which no two pages are identical.
     let written: Vec<u8> = (0..TEST_BYTES as u32 / 4)
         .flat_map(|n| n.wrapping_mul(0x9e37_79b9).to_be_bytes())
         .collect();
@@ -102,7 +103,7 @@ fn write_and_compare(path: &Path) -> io::Result<()> {
     file.sync_all()?;
     drop(file);
     let mut file = File::open(path)?;
-    // Drop the file from the page cache, so that the read comes from the device.
+    // Evict the file from the page cache, so that the read hits the device.
     fadvise(&file, 0, None, Advice::DontNeed)?;
     let mut read = Vec::with_capacity(TEST_BYTES);
     file.read_to_end(&mut read)?;
@@ -128,8 +129,8 @@ mod tests {
         assert!(disk_space(Path::new("/no/such/place")).is_err());
     }
 
-    /// Goal: a file system without free inodes counts as full, even with free bytes. Found with a node that kept its
-    /// leaderships until it could create no more files.
+    /// A file system without free inodes counts as full, even if it has free bytes. Regression: a
+    /// node remained leader until it could no longer create files.
     #[test]
     fn free_ratio_is_minimum_of_bytes_and_inodes() {
         let space = DiskSpace {

@@ -1,4 +1,4 @@
-//! Tests that the erasure of an account leaves no trace in RocksDB's files.
+//! Tests that erasing an account leaves no trace in RocksDB's files.
 
 #![allow(clippy::unwrap_used)]
 
@@ -12,8 +12,9 @@ use roost_state::testing::harness::Shard;
 
 use super::{Options, RocksStore};
 
-/// Goal: deleted rows and their keys leave every file, too. Method: the same on RocksDB, where some rows reach table files
-/// before they are deleted. RocksDB's list of files names keys until it is written again, so it is searched after a restart.
+/// Deleted rows and their keys are removed from every file, even if some reached table files before
+/// they were deleted. RocksDB's MANIFEST contains keys until it is rewritten, so it is searched
+/// only after a restart.
 #[test]
 fn no_file_contains_erased_user() {
     for purge_interval in 1..=3 {
@@ -34,19 +35,19 @@ fn no_file_contains_erased_user() {
         assert_ne!(
             files_containing_ann(dir.path()),
             [""; 0],
-            "the search finds something"
+            "the search must find the user before the purge"
         );
         store.purge().unwrap();
         let mut remaining = files_containing_ann(dir.path());
         remaining.retain(|file| !file.starts_with("MANIFEST"));
-        assert_eq!(remaining, [""; 0], "reclaimed after each {purge_interval}");
+        assert_eq!(remaining, [""; 0], "purged every {purge_interval} steps");
         drop((shard, store));
         drop(open());
         assert_eq!(files_containing_ann(dir.path()), [""; 0], "after a restart");
     }
 }
 
-/// The names of all files that contain Ann's number.
+/// Returns the names of all files that contain Ann's number.
 fn files_containing_ann(dir: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {

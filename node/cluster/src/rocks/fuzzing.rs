@@ -1,14 +1,14 @@
-//! The fuzz target for the headers in RocksDB's write-ahead log.
+//! Fuzz target for the record headers in RocksDB's write-ahead log.
 
 use std::io;
 use std::path::Path;
 
 use super::wal_headers;
 
-/// Scans the log files in `directory` as a starting node does, and undoes the changes of the scan.
+/// Scans the log files in `directory` as a node does at startup, then reverts the scan's changes.
 ///
 /// # Errors
-/// If a file cannot be read or written.
+/// Fails if a file cannot be read or written.
 pub fn log_headers(directory: &Path) -> io::Result<()> {
     wal_headers::patch(directory)?.restore()
 }

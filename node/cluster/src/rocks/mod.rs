@@ -1,19 +1,23 @@
-//! The store of a real node: one RocksDB with three column families and one write-ahead log (WAL) for all of them.
+//! The production store: one RocksDB instance with three column families that share a write-ahead
+//! log (WAL).
 //!
-//! The store's directory holds `db/` (RocksDB), `LOCK` (locked while the store is open), `SYNCED` (see [`sync_marker`]),
-//! `SYNC_FAILED` after a failed sync, and `DAMAGED` after damage that does not belong to a single replica.
+//! The store directory contains `db/` (RocksDB), `LOCK` (held while the store is open), `SYNCED`
+//! (see [`sync_marker`]), `SYNC_FAILED` after a failed sync, and `CORRUPTION_KEYWORD` after
+//! corruption that is not confined to a single replica.
 //!
-//! **What recovery promises.** After a crash the store holds a prefix of all batches, and at least every batch that a
-//! returned [`Store::sync`] covered. Otherwise the store rejects to open and changes nothing. RocksDB alone cannot do
-//! that. By default it cuts the WAL at the first bad record and opens without an error, whether the crash tore the
-//! record or the record was synced long ago and damaged since. Its other recovery modes decide by position: they take a
-//! torn tail of several pages, which the kernel writes in any order, for damage. So every sync first writes its number
-//! as a row, and after the sync `SYNCED` gets the same number. If the row has a lower number than the file, synced
-//! writes are missing.
+//! **Recovery guarantees.** After a crash, the store holds a prefix of all batches that includes
+//! every batch covered by a completed [`Store::sync`]. Otherwise it fails to open and changes
+//! nothing. RocksDB alone cannot guarantee this. By default it truncates the WAL at the first bad
+//! record and opens without an error, whether the crash tore the record or it was synced long ago
+//! and corrupted since. Its other recovery modes decide by position, and so mistake a torn tail of
+//! several pages, which the kernel writes in any order, for corruption. Every sync therefore first
+//! writes its number as a row, and afterward writes the same number to `SYNCED`. If the row's
+//! number is lower than the file's, synced writes are missing.
 //!
-//! **What recovery cannot detect.** `SYNCED` itself is synced only once a second. After a power loss, damage to writes
-//! that were synced in the last second before it is taken for a torn tail. After a kill all such damage is detected.
-//! Damage in table files is found when they are read, not at the start.
+//! **Limits of detection.** `SYNCED` itself is synced only once per second. After a power loss,
+//! corruption of writes synced during the last second is mistaken for a torn tail. After a process
+//! kill, all such corruption is detected. Corruption in table files is detected when they are read,
+//! not at startup.
 
 pub mod corruption;
 pub mod crash_points;
@@ -52,44 +56,44 @@ pub use self::options::Options;
 use self::snapshot::{LiveSnapshots, OwnedSnapshot};
 use self::sync_marker::SyncMarker;
 
-/// Why a data directory cannot be opened.
+/// An error from opening a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process uses the directory.
+    /// Another process is using the directory.
     #[error(
         "{0} is in use by another process; stop that node, or give this one its own data directory"
     )]
     InUse(PathBuf),
-    /// An earlier sync failed here, and the device still fails its test.
+    /// An earlier sync failed, and the device still fails its test.
     #[error(
-        "a write to {path} was lost before, and the device still fails its test ({detail}); free space on it or \
-         replace it"
+        "an earlier write to {path} was lost, and the device still fails its test ({detail}); free up space on it or replace it"
     )]
     DeviceFailed {
         /// The data directory.
         path: PathBuf,
-        /// Why the test failed.
+        /// The reason that the test failed.
         detail: String,
     },
-    /// The operating system rejected a file.
+    /// A file operation failed.
     #[error(
-        "{action} {path} failed: {source}; check that the disk is mounted and writable for this user"
+        "{action} {path} failed: {source}; check that the disk is mounted and writable by this user"
     )]
     File {
         /// The operation that failed.
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The store is damaged, or the engine failed.
+    /// The store is corrupt, or the engine failed.
     #[error(transparent)]
     Store(#[from] Error),
 }
 
 impl OpenError {
-    /// The reason if the store is damaged, and `None` if it is unreachable, in use or of a newer version.
+    /// Returns a description if the store is corrupt, and `None` if it is inaccessible, in use, or
+    /// from a newer version.
     #[must_use]
     pub fn corruption(&self) -> Option<String> {
         match self {
@@ -99,35 +103,38 @@ impl OpenError {
     }
 }
 
-/// See the module. The directory is closed when the last handle and every frozen view are dropped.
+/// The RocksDB store; see the module docs. The directory is closed once all handles and snapshots
+/// are dropped.
 pub struct RocksStore {
     engine: Arc<Engine>,
     sync: Mutex<SyncState>,
     dir: PathBuf,
 }
 
-/// The part that frozen views keep open too. Fields drop in order: the lock is released after the database is closed.
+/// The part of the store that snapshots also keep open. Fields drop in order, so the lock is
+/// released after the database is closed.
 struct Engine {
     db: DB,
     views: LiveSnapshots,
     deleted: DeletedRanges,
-    /// Files that could not be deleted yet because a frozen view was reading them.
+    /// Files that could not be deleted yet because a snapshot was reading them.
     pinned_files: Mutex<Vec<PathBuf>>,
     _lock: File,
 }
 
 struct SyncState {
     marker: SyncMarker,
-    /// The first error. After it the state of the device is unknown: a later success would say nothing about earlier
-    /// writes.
+    /// The first sync error. After it, the state of the device is unknown: a later success would
+    /// prove nothing about earlier writes.
     failed: Option<Error>,
 }
 
 impl RocksStore {
-    /// Opens a data directory, or creates it. Everything that recovery has read is durable when this returns.
+    /// Opens or creates a data directory. Everything that recovery has read is durable when this
+    /// returns.
     ///
     /// # Errors
-    /// See [`OpenError`]. A damaged directory is left as it is.
+    /// See [`OpenError`]. A corrupt directory is left untouched.
     pub fn open(dir: &Path, options: &Options) -> Result<Self, OpenError> {
         fs::create_dir_all(dir).map_err(file_error("making", dir))?;
         crash_points::passed("the directory is there");
@@ -165,7 +172,7 @@ impl RocksStore {
         Ok(store)
     }
 
-    /// Records on disk, if possible, that the device lost a write or that the store is damaged.
+    /// Records on disk, if possible, that the device lost a write or that the store is corrupt.
     fn record_failure(&self, action: &'static str, error: rocksdb::Error) -> Error {
         let is_corrupt = error.kind() == ErrorKind::Corruption;
         let error = write_error(action, error);
@@ -191,14 +198,14 @@ impl Engine {
         for op in &batch.0 {
             match op {
                 Op::Put(column, key, value) => writes.put_cf(family(column), key, value),
-                // The row is set once and removed once. So a compaction drops both when it merges them, before the last
-                // level.
+                // The row is written once and deleted once, so a compaction can drop both records
+                // as soon as they meet, before the last level.
                 Op::Delete(column @ Column::State, key) if keys::is_write_once(key) => {
                     writes.single_delete_cf(family(column), key);
                 }
                 Op::Delete(column, key) => writes.delete_cf(family(column), key),
                 Op::DeleteRange(column, range) => {
-                    // RocksDB rejects a backward range, and with it the whole batch.
+                    // RocksDB rejects an inverted range, and the entire batch with it.
                     if range.start < range.end {
                         writes.delete_range_cf(family(column), &range.start, &range.end);
                     }
@@ -211,7 +218,8 @@ impl Engine {
 
 const BATCH_HEADER_BYTES: usize = 12;
 
-/// The most bytes that a change takes in RocksDB's batch: a kind, a column and two lengths are added.
+/// Returns the maximum size of an operation in a RocksDB batch, which adds a tag, a column id and
+/// two lengths.
 fn op_bytes(op: &Op) -> usize {
     const OVERHEAD_BYTES: usize = 1 + 5 + 2 * 5;
     OVERHEAD_BYTES
@@ -288,7 +296,8 @@ impl RocksStore {
         let key = Key::SyncMark.encode();
         let row = value::encode(&key, &Number { number });
         let family = self.engine.family(Column::Node);
-        // After a background error RocksDB rejects all writes, so writing this row also detects such an error.
+        // After a background error RocksDB rejects all writes, so writing this row also detects
+        // such an error.
         self.engine
             .db
             .put_cf(family, &key, row)
@@ -315,16 +324,16 @@ fn lock(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Rejects a database that is damaged or lacks synced writes, and leaves it unchanged.
+/// Rejects a database that is corrupt or lacks synced writes, leaving it unchanged.
 fn verify_database(db_dir: &Path, options: &Options, synced: u64) -> Result<(), OpenError> {
     if !db_dir.exists() {
         return match synced {
             0 => Ok(()),
-            _ => Err(lost_writes_error("the database is gone".to_owned())),
+            _ => Err(lost_writes_error("the database is missing".to_owned())),
         };
     }
     let disarmed = wal_headers::patch(db_dir).map_err(file_error("checking", db_dir))?;
-    // Before the first sync nothing is promised, and a crash may leave an incomplete database.
+    // Nothing is guaranteed before the first sync, and a crash may leave an incomplete database.
     let result = match synced {
         0 => Ok(()),
         _ => check_synced_writes(db_dir, options, synced),
@@ -337,11 +346,12 @@ fn verify_database(db_dir: &Path, options: &Options, synced: u64) -> Result<(), 
     result
 }
 
-/// Recovers into memory without changing the disk, and checks that all synced writes are there. A real opening would
-/// cut the WAL and delete the evidence. This costs a second replay, bounded by [`Options::wal_bytes_max`].
+/// Recovers into memory without modifying the disk, and checks that all synced writes are present.
+/// A read-write open would truncate the WAL and destroy the evidence. This costs a second replay,
+/// bounded by [`Options::wal_bytes_max`].
 fn check_synced_writes(db_dir: &Path, options: &Options, synced: u64) -> Result<(), OpenError> {
     if !db_dir.join("CURRENT").exists() {
-        return Err(lost_writes_error("the database is gone".to_owned()));
+        return Err(lost_writes_error("the database is missing".to_owned()));
     }
     let db =
         DB::open_cf_descriptors_read_only(&options.database(), db_dir, options.columns(), false)
@@ -349,13 +359,13 @@ fn check_synced_writes(db_dir: &Path, options: &Options, synced: u64) -> Result<
     let found = last_sync(&db)?;
     if found < synced {
         return Err(lost_writes_error(format!(
-            "recovery reaches sync {found}, and sync {synced} had succeeded"
+            "recovery reached only sync {found}, but sync {synced} had succeeded"
         )));
     }
     Ok(())
 }
 
-/// The number of the last sync that the database holds.
+/// Returns the number of the last sync recorded in the database.
 fn last_sync(db: &DB) -> Result<u64, Error> {
     let key = Key::SyncMark.encode();
     let row = db.get_cf(family(db, Column::Node), &key);
@@ -377,7 +387,7 @@ fn family(db: &DB, column: Column) -> &ColumnFamily {
         .expect("the database was opened with all of its columns")
 }
 
-/// Options for an iterator that stays within a range; `None` if the range is empty.
+/// Returns options for an iterator limited to `range`, or `None` if the range is empty.
 fn range_options(range: &Range<Bytes>, fill_cache: bool) -> Option<ReadOptions> {
     if range.start >= range.end {
         return None;
@@ -402,11 +412,11 @@ fn read_error(error: rocksdb::Error) -> Error {
     engine_error("reading", error)
 }
 
-/// Damage that a write meets does not belong to a single replica: RocksDB rejects all further writes, and the node has
-/// to end.
+/// Corruption detected during a write is not confined to a single replica: RocksDB rejects all
+/// further writes, so the node must stop.
 fn write_error(action: &'static str, error: rocksdb::Error) -> Error {
     let kind = match error.kind() {
-        ErrorKind::Corruption => "a database file is damaged: ",
+        ErrorKind::Corruption => "a database file is corrupt: ",
         _ => "",
     };
     Error::Io {

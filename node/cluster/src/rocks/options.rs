@@ -1,4 +1,4 @@
-//! How RocksDB is set up, and why.
+//! RocksDB configuration and its rationale.
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
@@ -9,22 +9,23 @@ use super::Column;
 
 const MIB: usize = 1 << 20;
 
-/// The bounds of a node's store. The defaults keep an idle node small: the store takes about 100 MiB at most.
+/// Resource limits of a node's store. The defaults keep an idle node small: the store uses at most
+/// about 100 MiB.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Blocks of table files kept in memory, their indexes and filters included.
+    /// Size of the cache for table file blocks, including indexes and filters.
     pub block_cache_bytes: usize,
-    /// Writes kept in memory before they become table files, over all columns.
+    /// Total size of the memtables across all columns.
     pub write_buffer_bytes: usize,
-    /// Maximum size of the write-ahead log. A start replays it twice.
+    /// Maximum size of the write-ahead log. It is replayed twice at startup.
     pub wal_bytes_max: u64,
-    /// Table files kept open.
+    /// Maximum number of open table files.
     pub open_files_max: i32,
-    /// The size of a table file: the minimum that is rewritten to remove one deleted row.
+    /// Target size of a table file, which is the minimum rewritten to remove one deleted row.
     pub table_file_bytes: u64,
-    /// The size of the first level that is sorted as a whole: the minimum that each reclaiming rewrites.
+    /// Size of the first fully sorted level, which is the minimum that each purge rewrites.
     pub first_level_bytes: u64,
-    /// Threads that flush and compact.
+    /// Maximum number of flush and compaction threads.
     pub background_jobs_max: i32,
 }
 
@@ -42,16 +43,16 @@ impl Default for Options {
     }
 }
 
-/// A look-up of a single row reads one block.
+/// Block size. A point lookup reads one block.
 const BLOCK_BYTES: usize = 8 * 1024;
 
-/// The size of the pieces in which filters and indexes are cached.
+/// Size of the partitions in which filters and indexes are cached.
 const METADATA_BLOCK_BYTES: usize = 4 * 1024;
 
-/// Table files of the log column that wait to be merged.
+/// Number of level-0 files in the log column that triggers a compaction.
 const LOG_COMPACTION_TRIGGER: i32 = 16;
 
-/// The share of a write buffer that the filter of its keys takes: about ten bits for a row of 100 bytes.
+/// Fraction of a write buffer used for its key filter: about ten bits per 100-byte row.
 const MEMTABLE_FILTER_RATIO: f64 = 0.015;
 
 impl Options {
@@ -59,29 +60,30 @@ impl Options {
         let mut options = rocksdb::Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
-        // Recovers a prefix of all batches, cut at the first bad record. `rocks` then checks that the prefix is long
-        // enough.
+        // Recovers a prefix of all batches, up to the first bad record. `rocks` then checks that
+        // the prefix is long enough.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-        // RocksDB itself notices a closed and synced WAL file that is missing or too short.
+        // Lets RocksDB detect a closed, synced WAL file that is missing or truncated.
         options.set_track_and_verify_wals_in_manifest(true);
-        // One write(2) per sync instead of one per batch. A kill loses only unsynced writes from this buffer.
+        // One write(2) per sync instead of one per batch. A process kill loses only unsynced writes
+        // from this buffer.
         options.set_manual_wal_flush(true);
         options.set_max_total_wal_size(self.wal_bytes_max);
-        // WAL files are neither kept nor reused after their rows are in table files: a deleted body must leave the
-        // disk.
+        // WAL files are neither archived nor recycled once their rows are in table files, because
+        // deleted bodies must be removed from disk.
         options.set_wal_ttl_seconds(0);
         options.set_wal_size_limit_mb(0);
         options.set_recycle_log_file_num(0);
         options.set_db_write_buffer_size(self.write_buffer_bytes);
         options.set_max_open_files(self.open_files_max);
         options.set_max_background_jobs(self.background_jobs_max);
-        // Spreads write-back, so that a sync of the WAL does not wait for a whole table file.
+        // Spreads out writeback, so that a WAL sync does not wait for an entire table file.
         options.set_bytes_per_sync(MIB as u64);
         options.set_paranoid_checks(true);
-        // At info level RocksDB's own log shows keys of compacted ranges, and so phone numbers.
+        // At info level, RocksDB logs the keys of compacted ranges, which contain phone numbers.
         options.set_log_level(LogLevel::Warn);
-        // RocksDB's list of its files names the first and last key of each table file, also of those that are gone. A new
-        // list begins at each start, and at this size.
+        // The MANIFEST records the first and last key of each table file, including deleted ones. A
+        // new MANIFEST is started at each startup and at this size.
         options.set_max_manifest_file_size(MIB);
         options.set_keep_log_file_num(3);
         options.set_max_log_file_size(MIB);
@@ -91,7 +93,8 @@ impl Options {
     pub(super) fn columns(&self) -> Vec<ColumnFamilyDescriptor> {
         let cache = Cache::new_lru_cache(self.block_cache_bytes);
         [
-            // The sync mark is overwritten hundreds of times a second. This size avoids flushes for the mark alone.
+            // The sync marker is overwritten hundreds of times per second. This size avoids flushes
+            // for the marker alone.
             (Column::Node, 8 * MIB),
             (Column::Log, 24 * MIB),
             (Column::State, 24 * MIB),
@@ -101,8 +104,8 @@ impl Options {
             options.set_target_file_size_base(self.table_file_bytes);
             options.set_max_bytes_for_level_base(self.first_level_bytes);
             if column == Column::Log {
-                // Logs are purged from the front and seldom read. With late compaction most of the rows are already
-                // deleted.
+                // Logs are purged from the front and rarely read. By the time a late compaction
+                // runs, most rows are already deleted.
                 options.set_level_zero_file_num_compaction_trigger(LOG_COMPACTION_TRIGGER);
                 options.set_level_zero_slowdown_writes_trigger(LOG_COMPACTION_TRIGGER * 2);
                 options.set_level_zero_stop_writes_trigger(LOG_COMPACTION_TRIGGER * 3);
@@ -113,7 +116,7 @@ impl Options {
     }
 }
 
-/// A column's name in the database. Frozen.
+/// Returns a column's name in the database. These names must never change.
 pub(super) fn column_name(column: Column) -> &'static str {
     match column {
         Column::Node => "node",
@@ -126,14 +129,15 @@ fn column_options(cache: &Cache, write_buffer_bytes: usize) -> rocksdb::Options 
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(cache);
     tables.set_block_size(BLOCK_BYTES);
-    // Ten bits per key: of a hundred look-ups of an unknown message id, one reads a block in vain.
+    // Ten bits per key: one in a hundred lookups of an unknown message id reads a block needlessly.
     tables.set_bloom_filter(10.0, false);
-    // Within the cache's bound. Otherwise a million queued entries would cost memory outside of it.
+    // Count these against the cache limit. Otherwise a million queued entries would use memory
+    // outside of it.
     tables.set_cache_index_and_filter_blocks(true);
     tables.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    // Filters are cached in small pieces. The filter of a whole table file is larger than a segment of the cache. With
-    // a few hundred thousand entries each look-up then read and checked the filter again, and accepting became ten
-    // times slower.
+    // Cache filters in small partitions. The filter of an entire table file is larger than a cache
+    // shard, so with a few hundred thousand entries, every lookup reread and verified the filter,
+    // and accepting messages became ten times slower.
     tables.set_partition_filters(true);
     tables.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     tables.set_metadata_block_size(METADATA_BLOCK_BYTES);
@@ -141,26 +145,29 @@ fn column_options(cache: &Cache, write_buffer_bytes: usize) -> rocksdb::Options 
     let mut options = with_insert_hints();
     options.set_block_based_table_factory(&tables);
     options.set_write_buffer_size(write_buffer_bytes);
-    // Writes continue while several buffers are flushed. `write_buffer_bytes` bounds all of them together.
+    // Writes continue while several buffers are being flushed. `write_buffer_bytes` limits their
+    // total size.
     options.set_max_write_buffer_number(4);
-    // Most of the disk holds message bodies, which are encrypted and do not compress. Keys do, and LZ4 is enough for
-    // them: with Zstandard on the last level compactions took a sixth of the processor under load, half of it for
-    // compression. The first two levels are not compressed. They are small and rewritten often, and compression is half
-    // the cost of writing them.
+    // Most of the disk holds message bodies, which are encrypted and incompressible. Keys do
+    // compress, and LZ4 is enough for them: with Zstandard on the last level, compactions used a
+    // sixth of the CPU under load, half of that for compression. The first two levels are
+    // uncompressed, because they are small and often rewritten, and compression is half the cost of
+    // writing them.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     options.set_compression_per_level(&[none, none, lz4]);
-    // Most look-ups are for ids and pairs that do not exist. The filter saves them the search of a skip list of long
-    // keys.
+    // Most lookups are for ids and pairs that do not exist. The filter spares them a search through
+    // a skip list of long keys.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     options
 }
 
-/// Batches are sorted. Each row is inserted after the last row of its kind, without a search of the whole skip list.
+/// Batches are sorted, so each row can be inserted after the last row of its kind without searching
+/// the entire skip list.
 fn with_insert_hints() -> rocksdb::Options {
-    // 13 bytes: replica, generation and kind of a state row, or replica, kind and the upper half of the index of a log
-    // row.
+    // 13 bytes: the replica, generation and kind of a state row, or the replica, kind and upper
+    // half of the index of a log row.
     const HINTS: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.13";
     let options = rocksdb::Options::default().get_options_from_string(HINTS);
-    options.expect("RocksDB knows its own setting")
+    options.expect("the option string is valid")
 }

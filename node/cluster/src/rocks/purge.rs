@@ -1,11 +1,12 @@
-//! Removes deleted messages from every file. The cost depends on what was deleted.
+//! Purges deleted messages from every file. The cost depends on what was deleted.
 //!
-//! A deletion only hides a row. The row's bytes stay in the WAL until all columns have flushed their rows of that WAL
-//! file, and in table files until a compaction has carried the deletion down to them. Only ranges with a
-//! [note](super::deleted_ranges) are compacted, and RocksDB first checks whether a file has any row there. Entries are removed
-//! by `SingleDelete`, so an entry that is written and deleted within one memtable leaves neither a row nor a tombstone.
-//! What remains are messages that were in table files before they were deleted, and the files next to them. Receipts and
-//! outbox rows are removed in the same way, because they name users.
+//! A deletion only hides a row. Its bytes remain in the WAL until all columns have flushed their
+//! rows from that WAL file, and in table files until a compaction has pushed the tombstone down to
+//! them. Only [tracked ranges](super::deleted_ranges) are compacted, and RocksDB first checks
+//! whether a file has any rows there. Entries are removed with `SingleDelete`, so an entry that is
+//! written and deleted within one memtable leaves neither a row nor a tombstone. That leaves only
+//! messages that reached table files before they were deleted, and the adjacent files. Receipts and
+//! outbox rows are purged the same way, because they contain user names.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,18 +22,21 @@ use roost_state::storage::keys::Key;
 use super::deleted_ranges::PurgeRange;
 use super::{Column, Engine, Error, PurgeStats, engine_error, write_error};
 
-/// Maximum number of flushes of all columns. After them the old WAL files are deleted, or are about to be.
+/// Maximum number of times that all columns are flushed. After that, the old WAL files are deleted
+/// or about to be.
 const FLUSHES_MAX: u32 = 3;
-/// Number of checks for old files whose rows have moved. RocksDB deletes the files in the background.
+/// Maximum number of polls for the deletion of obsolete files, which RocksDB deletes in the
+/// background.
 const CHECKS_MAX: u32 = 500;
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// The same while a frozen view is read: a reader keeps its files until it has finished.
+/// Maximum number of such polls while a snapshot is open. A reader pins its files until it
+/// finishes.
 const PINNED_CHECKS_MAX: u32 = 25;
 
 pub(super) fn purge(engine: &Engine, db_dir: &Path) -> Result<PurgeStats, Error> {
     engine.pinned_files.lock().retain(|file| file.exists());
     if !engine.pinned_files.lock().is_empty() && engine.views.has_any() {
-        // Only these files are left. Rewriting the same rows again would not remove them.
+        // Only the pinned files remain. Rewriting the same rows again would not remove them.
         return Ok(PurgeStats {
             deferred: engine.deleted.ranges(),
             ..PurgeStats::default()
@@ -65,9 +69,9 @@ pub(super) fn purge(engine: &Engine, db_dir: &Path) -> Result<PurgeStats, Error>
             engine
                 .deleted
                 .finish_purge(&purging, |batch| engine.write(&batch))
-                .map_err(|error| write_error("noting what was reclaimed", error))?;
+                .map_err(|error| write_error("recording purged ranges", error))?;
             if purging.iter().any(PurgeRange::is_erased_user) {
-                // The rows of the notes name the user, too.
+                // The tracking rows contain the user's name too.
                 remove_from_files(engine, db_dir, &[(Column::Node, keys::deleted_ranges())])?;
             }
             Ok(PurgeStats {
@@ -84,9 +88,9 @@ pub(super) fn purge(engine: &Engine, db_dir: &Path) -> Result<PurgeStats, Error>
 }
 
 struct RemovalResult {
-    /// Bytes of the table files that were written.
+    /// Total size of the table files that were written.
     rewritten_bytes: u64,
-    /// Files with deleted rows remain as long as a frozen view reads them.
+    /// Whether files with deleted rows remain because a snapshot is still reading them.
     is_pinned: bool,
 }
 
@@ -102,11 +106,11 @@ fn remove_from_files(
     for (column, range) in ranges {
         compact(engine, *column, range);
     }
-    // RocksDB's binding does not report whether a compaction succeeded.
+    // The RocksDB binding does not report whether a compaction succeeded.
     if background_errors(engine)? > errors_before {
         return Err(Error::Io {
-            action: "reclaiming deleted rows",
-            message: "a compaction failed; RocksDB's own log says why".to_owned(),
+            action: "purging deleted rows",
+            message: "a compaction failed; see RocksDB's log".to_owned(),
         });
     }
     let after = table_files(engine)?;
@@ -120,18 +124,20 @@ fn remove_from_files(
     })
 }
 
-/// Moves all rows from the WAL to table files, and returns the WAL files that are about to be deleted.
+/// Flushes all rows from the WAL to table files, and returns the WAL files that are about to be
+/// deleted.
 ///
-/// RocksDB deletes a WAL file when no column needs it. A column without new rows in memory releases the file only when
-/// another column begins a new file, and not even then while the first column is being flushed for another reason. The
-/// file then stayed until that column's next flush. So one column always gets a new row and is flushed last, and all of
-/// it is repeated while a file remains.
+/// RocksDB deletes a WAL file once no column needs it. A column with an empty memtable releases the
+/// file only when another column starts a new one, and not even then while the first column is
+/// being flushed for another reason. The file would then remain until that column's next flush. One
+/// column therefore always gets a new row and is flushed last, and the sequence is repeated while
+/// any file remains.
 fn flush_wal_to_tables(engine: &Engine, db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let mut old = wal_files(db_dir)?;
     for _ in 0..FLUSHES_MAX {
         flush(engine, Column::Log)?;
         flush(engine, Column::State)?;
-        // Deletes a row that never exists: a new write that leaves nothing behind.
+        // Delete a row that never exists: a new write that leaves nothing behind.
         let unused_key = Key::DeletedRange(Column::Node, b"").encode();
         let touched = engine.db.delete_cf(engine.family(Column::Node), unused_key);
         touched.map_err(|error| write_error("flushing", error))?;
@@ -154,7 +160,7 @@ fn flush(engine: &Engine, column: Column) -> Result<(), Error> {
 
 fn compact(engine: &Engine, column: Column, range: &Range<Bytes>) {
     let mut options = CompactOptions::default();
-    // Without force RocksDB skips the last level, where old rows are.
+    // Unless forced, RocksDB skips the last level, which holds the old rows.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     options.set_exclusive_manual_compaction(false);
     let (start, last) = (&range.start[..], last_before(&range.end));
@@ -164,10 +170,10 @@ fn compact(engine: &Engine, column: Column, range: &Range<Bytes>) {
         .compact_range_cf_opt(family, Some(start), Some(last), &options);
 }
 
-/// The last possible key before `end`. RocksDB's ranges for compactions include their ends, and the row at `end` may be
-/// a live row in a file that needs no rewriting.
+/// Returns the last possible key before `end`. RocksDB's compaction ranges are inclusive, and the
+/// row at `end` may be live and in a file that needs no rewriting.
 fn last_before(end: &[u8]) -> Vec<u8> {
-    /// No text and no number in a key has so many 0xff bytes in a row.
+    /// No string or number in a key has this many consecutive 0xff bytes.
     const MAX_SUFFIX: [u8; 16] = [u8::MAX; 16];
     match end.split_last() {
         None => Vec::new(),
@@ -178,11 +184,11 @@ fn last_before(end: &[u8]) -> Vec<u8> {
 
 fn background_errors(engine: &Engine) -> Result<u64, Error> {
     let errors = engine.db.property_int_value(properties::BACKGROUND_ERRORS);
-    let errors = errors.map_err(|error| engine_error("counting failures", error))?;
+    let errors = errors.map_err(|error| engine_error("counting background errors", error))?;
     Ok(errors.unwrap_or_default())
 }
 
-/// Names and sizes in bytes.
+/// Returns the name and size in bytes of each table file.
 fn table_files(engine: &Engine) -> Result<BTreeMap<String, u64>, Error> {
     let files = engine.db.live_files();
     let files = files.map_err(|error| engine_error("listing files", error))?;
@@ -192,7 +198,7 @@ fn table_files(engine: &Engine) -> Result<BTreeMap<String, u64>, Error> {
         .collect())
 }
 
-/// The WAL files that are not empty. An empty file may be the current one, which stays.
+/// Returns the non-empty WAL files. An empty file may be the current one, which is not deleted.
 pub(super) fn wal_files(db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let list = || -> std::io::Result<Vec<PathBuf>> {
         let mut files = Vec::new();
@@ -212,7 +218,7 @@ pub(super) fn wal_files(db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
     })
 }
 
-/// Waits until the files are deleted. Returns false if a frozen view still reads some of them.
+/// Waits until the files are deleted. Returns false if a snapshot is still reading some of them.
 fn wait_until_deleted(engine: &Engine, mut files: Vec<PathBuf>) -> Result<bool, Error> {
     for checks in 0..CHECKS_MAX {
         files.retain(|file| file.exists());
@@ -227,10 +233,10 @@ fn wait_until_deleted(engine: &Engine, mut files: Vec<PathBuf>) -> Result<bool, 
     }
     let names = files.iter().filter_map(|file| file.file_name());
     let names: Vec<_> = names.map(|name| name.to_string_lossy()).collect();
-    let message = format!("old files are still there: {}", names.join(", "));
+    let message = format!("obsolete files were not deleted: {}", names.join(", "));
     *engine.pinned_files.lock() = files;
     Err(Error::Io {
-        action: "reclaiming deleted rows",
+        action: "purging deleted rows",
         message,
     })
 }

@@ -1,10 +1,12 @@
-//! A view of the database at one moment, which owns the database that it reads.
+//! A point-in-time snapshot that owns the database it reads.
 //!
-//! RocksDB's snapshot borrows the database, but `Arc<dyn Read>` must own it. `self_cell` holds owner and borrower
-//! together soundly, without unsafe code in Roost. The alternatives cost more: a thread that holds each snapshot and
-//! answers reads, or a checkpoint on disk that is opened as a second database.
+//! RocksDB's snapshot borrows the database, but `Arc<dyn Read>` must own it. `self_cell` soundly
+//! holds the owner and the borrower together, without unsafe code in Roost. The alternatives cost
+//! more: a thread per snapshot that serves its reads, or an on-disk checkpoint opened as a second
+//! database.
 
-// For the code of the `self_cell` macro: it forgets the guard that would free a cell whose builder panicked.
+// For the `self_cell` macro, which forgets the guard that would free a cell if its builder
+// panicked.
 #![allow(clippy::mem_forget)]
 
 use std::collections::BTreeSet;
@@ -27,7 +29,7 @@ self_cell::self_cell!(
     }
 );
 
-/// Fields drop in order: the view's number is released after RocksDB's snapshot.
+/// Fields drop in order, so the snapshot's number is released after the RocksDB snapshot.
 pub(super) struct OwnedSnapshot {
     cell: Cell,
     _number: SnapshotGuard,
@@ -44,7 +46,7 @@ impl Drop for SnapshotGuard {
     }
 }
 
-/// The frozen views that exist, numbered in the order of their creation.
+/// The live snapshots, numbered in order of creation.
 #[derive(Default)]
 pub(super) struct LiveSnapshots(Mutex<SnapshotNumbers>);
 
@@ -55,19 +57,19 @@ struct SnapshotNumbers {
 }
 
 impl LiveSnapshots {
-    /// The number of the next view.
+    /// Returns the number of the next snapshot.
     pub(super) fn next_number(&self) -> u64 {
         self.0.lock().next
     }
 
-    /// The number of the oldest view that exists, or of the next view if there is none.
+    /// Returns the number of the oldest live snapshot, or of the next one if there is none.
     pub(super) fn oldest(&self) -> u64 {
         let numbers = self.0.lock();
         let oldest = numbers.live.first().copied();
         oldest.unwrap_or(numbers.next)
     }
 
-    /// Whether any view exists.
+    /// Whether any snapshot is live.
     pub(super) fn has_any(&self) -> bool {
         !self.0.lock().live.is_empty()
     }
@@ -83,8 +85,8 @@ impl LiveSnapshots {
 
 impl OwnedSnapshot {
     pub(super) fn new(engine: Arc<Engine>) -> Self {
-        // Without this pause a deletion could be noted before this view and written after it. Reclaiming would not wait
-        // for the view.
+        // Without this pause, a deletion could be recorded before this snapshot but written after
+        // it, and the purge would not wait for the snapshot.
         let pause = engine.deleted.pause();
         let number = engine.views.register();
         let cell = Cell::new(Arc::clone(&engine), |engine| engine.db.snapshot());
@@ -102,7 +104,7 @@ impl Read for OwnedSnapshot {
     }
 
     fn scan(&self, column: Column, range: Range<Bytes>) -> Rows<'_> {
-        // A frozen view is read once, for a snapshot. Its rows must not evict the rows in use from the cache.
+        // A snapshot is scanned only once, so its rows must not evict hot rows from the cache.
         let Some(options) = range_options(&range, false) else {
             return Box::new(std::iter::empty());
         };

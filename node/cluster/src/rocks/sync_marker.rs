@@ -1,8 +1,9 @@
-//! The file `SYNCED`: the number of the last sync that succeeded.
+//! The `SYNCED` file, which holds the number of the last successful sync.
 //!
-//! The file is written in place after every sync, but synced only once a second. The kernel keeps its content across a
-//! kill. After a power loss the number may be too low, but never too high. Two slots are written in turn, so that a
-//! torn write leaves the previous number intact.
+//! The file is overwritten in place after every sync, but is itself synced only once per second.
+//! The page cache preserves its contents across a process kill. After a power loss, the number may
+//! be too low, but never too high. Two slots are written alternately, so that a torn write leaves
+//! the previous number intact.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 use super::{Error, OpenError, crash_points, file_error, lost_writes_error};
 
 const FILE_NAME: &str = "SYNCED";
-/// Each slot has its own page, and a page is written completely or not at all.
+/// Each slot has its own page, and page writes are atomic.
 const SLOT_STRIDE_BYTES: u64 = 4096;
 const SLOT_BYTES: usize = 12;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ impl SyncMarker {
         let path = dir.join(FILE_NAME);
         if !path.exists() {
             if database_exists {
-                return Err(lost_writes_error("the file SYNCED is gone".to_owned()));
+                return Err(lost_writes_error("the SYNCED file is missing".to_owned()));
             }
             create(dir).map_err(file_error("making", &path))?;
         }
@@ -41,7 +42,7 @@ impl SyncMarker {
             .map_err(file_error("opening", &path))?;
         let number = read_latest(&file)
             .map_err(file_error("reading", &path))?
-            .ok_or_else(|| lost_writes_error("the file SYNCED is damaged".to_owned()))?;
+            .ok_or_else(|| lost_writes_error("the SYNCED file is corrupt".to_owned()))?;
         Ok(Self {
             file,
             number,
@@ -53,14 +54,15 @@ impl SyncMarker {
         self.number
     }
 
-    /// Raises the number to the last sync in the database. After a power loss the file may hold a lower number.
+    /// Advances the number to the last sync in the database. After a power loss, the file may hold
+    /// a lower number.
     pub(super) fn advance_to(&mut self, number: u64) {
         self.number = self.number.max(number);
     }
 
-    /// Notes that this sync has succeeded.
+    /// Records that the given sync has succeeded.
     pub(super) fn record(&mut self, number: u64) -> Result<(), Error> {
-        assert!(number > self.number, "sync numbers rise");
+        assert!(number > self.number, "sync numbers must increase");
         self.number = number;
         write_slot(&self.file, number).map_err(io_error)?;
         if self.synced_at.elapsed() >= SYNC_INTERVAL {
@@ -71,7 +73,7 @@ impl SyncMarker {
     }
 }
 
-/// Creates the file atomically: an existing file always has a valid slot.
+/// Creates the file atomically, so that an existing file always has a valid slot.
 fn create(dir: &Path) -> io::Result<()> {
     let temp_path = dir.join("SYNCED.new");
     let file = File::create(&temp_path)?;
@@ -113,14 +115,14 @@ fn decode(slot: [u8; SLOT_BYTES]) -> Option<u64> {
     (encode(number) == slot).then_some(number)
 }
 
-/// Not the plain CRC: for it an empty page might be a valid zero.
+/// Inverted CRC: with the plain one, an empty page might be a valid zero.
 fn checksum(number: &[u8]) -> u32 {
     !crc32c::crc32c(number)
 }
 
 fn io_error(error: io::Error) -> Error {
     Error::Io {
-        action: "noting a sync",
+        action: "recording a sync",
         message: error.to_string(),
     }
 }

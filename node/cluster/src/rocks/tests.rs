@@ -1,4 +1,5 @@
-//! A crash is simulated by a copy of the data directory while the store is open: exactly what a kill leaves behind.
+//! Crashes are simulated by copying the data directory while the store is open, which is exactly
+//! what a process kill leaves behind.
 
 #![allow(clippy::unwrap_used)]
 
@@ -47,7 +48,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Copies what a kill at this moment leaves.
+/// Copies the directory as a process kill would leave it now.
 fn crash_image(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     for file in files(dir) {
@@ -75,7 +76,7 @@ fn is_corrupt(result: &Result<RocksStore, OpenError>) -> bool {
     matches!(result, Err(OpenError::Store(Error::Corrupt { .. })))
 }
 
-/// All files except RocksDB's own log and lock, which every opening changes.
+/// Reads all files except RocksDB's info log and lock file, which change on every open.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = files(dir);
     files.retain(|file| {
@@ -86,7 +87,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files.into_iter().map(read).collect()
 }
 
-/// Goal: both implementations keep the promises of the interface.
+/// Both implementations uphold the guarantees of the interface.
 #[test]
 fn both_stores_behave_identically() {
     let dir = tempfile::tempdir().unwrap();
@@ -140,7 +141,7 @@ fn synced_writes_survive_crash() {
     let store = open(after.path()).unwrap();
     assert_eq!(keys(&store, Column::State), ["synced"]);
     drop(store);
-    // Recovery itself is durable: another crash right after it changes nothing.
+    // Recovery itself is durable: another crash immediately afterward changes nothing.
     let recovered = crash_image(after.path());
     assert_eq!(
         keys(&open(recovered.path()).unwrap(), Column::State),
@@ -148,8 +149,9 @@ fn synced_writes_survive_crash() {
     );
 }
 
-/// After a power loss the file `SYNCED` may be older than the database. Counting must continue from the database. It
-/// once continued from the file, and other nodes would then have taken the store for an old copy.
+/// After a power loss, `SYNCED` may be older than the database, so the count must resume from the
+/// database. Regression: it resumed from the file, and other nodes would have mistaken the store
+/// for an old copy.
 #[test]
 fn sync_count_resumes_from_database() {
     let dir = tempfile::tempdir().unwrap();
@@ -183,17 +185,18 @@ fn directory_stays_locked_until_last_snapshot_is_dropped() {
     assert!(open(dir.path()).is_ok());
 }
 
-/// A directory with synced writes in its WAL, followed by unsynced writes that reached the file.
+/// A directory whose WAL has synced writes, followed by unsynced writes that reached the file.
 struct WalFixture {
     dir: TempDir,
     wal: PathBuf,
-    /// Where the synced part of the WAL ends.
+    /// Length of the synced part of the WAL.
     synced_bytes: usize,
 }
 
 const SYNCED_ROWS: usize = 30;
 const UNSYNCED_ROWS: usize = 40;
-/// A sync mark in the WAL: the record's header (7), the batch's (12), tag, column, key and value.
+/// Size of a sync marker in the WAL: record header (7), batch header (12), tag, column, key and
+/// value.
 const LAST_RECORD_BYTES: usize = 7 + 12 + 2 + 2 + 8;
 
 fn wal_fixture() -> WalFixture {
@@ -204,7 +207,7 @@ fn wal_fixture() -> WalFixture {
         store.sync().unwrap();
     }
     let synced_bytes = fs::metadata(&wal_files(dir.path())[0]).unwrap().len() as usize;
-    // More than RocksDB's buffer of 1 MiB, so that some of it reaches the file without a sync.
+    // Write more than RocksDB's 1 MiB buffer, so that some of it reaches the file without a sync.
     for row in 0..UNSYNCED_ROWS {
         let key = format!("unsynced {row:02}");
         put(&store, Column::State, &key, &vec![7; 100_000]);
@@ -229,14 +232,14 @@ impl WalFixture {
     }
 }
 
-/// Goal: damage to synced writes is rejected, and the evidence stays. Method: flip one bit in every eleventh byte of the
-/// synced part of the WAL, and every bit of its last record, including the header. Compare all files before and after.
-/// (One flipped bit in a record's type once hung RocksDB's recovery: see `frames`.)
+/// Corruption of synced writes is rejected, and the evidence is preserved. The test flips one bit
+/// in every eleventh byte of the synced WAL, and every bit of its last record including the header.
+/// (A flipped bit in a record's type once hung RocksDB's recovery; see `wal_headers`.)
 #[test]
 fn corrupt_synced_writes_are_rejected_and_left_untouched() {
     let fixture = wal_fixture();
     let (dir, wal) = fixture.copy();
-    // The unsynced part is no longer needed, and a small file is compared and replayed faster.
+    // The unsynced part is not needed, and a small file is faster to compare and replay.
     let file = File::options().write(true).open(&wal).unwrap();
     file.set_len(fixture.synced_bytes as u64 + 10_000).unwrap();
     let before = contents(dir.path());
@@ -252,10 +255,10 @@ fn corrupt_synced_writes_are_rejected_and_left_untouched() {
     for byte in fixture.synced_bytes - LAST_RECORD_BYTES..fixture.synced_bytes {
         (0..8).for_each(|bit| assert_rejected(byte, bit));
     }
-    assert!(open(dir.path()).is_ok(), "undamaged it opens");
+    assert!(open(dir.path()).is_ok(), "the intact store opens");
 }
 
-/// Goal: a torn tail is recovered. Method: after the synced part, flip bits, cut the file and zero pages.
+/// A torn tail is recovered from: flipped bits, truncation and zeroed pages after the synced part.
 #[test]
 fn corruption_after_last_sync_is_treated_as_torn_tail() {
     let fixture = wal_fixture();
@@ -294,7 +297,7 @@ fn corruption_after_last_sync_is_treated_as_torn_tail() {
             let file = File::options().write(true).open(wal).unwrap();
             file.set_len(length as u64).unwrap();
         };
-        assert!(tear(&truncate) < untorn_rows + 1, "cut at {length}");
+        assert!(tear(&truncate) < untorn_rows + 1, "truncated at {length}");
     }
     let zeroed_page = |wal: &Path| {
         let mut bytes = fs::read(wal).unwrap();
@@ -312,8 +315,8 @@ fn corruption_after_last_sync_is_treated_as_torn_tail() {
     assert_eq!(tear(&zeroed_tail), 0);
 }
 
-/// Goal: a hole in the synced part that begins and ends between records is rejected. Method: zeros from the start of a
-/// record to the end of its block, followed by intact records.
+/// A hole in the synced part is rejected even if it starts and ends at record boundaries. The test
+/// zeroes everything from the start of a record to the end of its block, and intact records follow.
 #[test]
 fn rejects_hole_between_records() {
     let dir = tempfile::tempdir().unwrap();
@@ -321,7 +324,7 @@ fn rejects_hole_between_records() {
     put(&store, Column::State, "a", b"");
     store.sync().unwrap();
     let hole = fs::metadata(&wal_files(dir.path())[0]).unwrap().len() as usize;
-    // Fills the block: header, batch header, tag, column, key and lengths take 26 bytes more.
+    // Fill the block: header, batch header, tag, column, key and lengths take another 26 bytes.
     put(&store, Column::State, "b", &vec![7; 32 * 1024 - hole - 27]);
     store.sync().unwrap();
     put(&store, Column::State, "c", b"");
@@ -347,14 +350,17 @@ fn rejects_truncated_or_missing_synced_wal() {
     fs::remove_file(dir.path().join("db/CURRENT")).unwrap();
     assert!(is_corrupt(&open(dir.path())));
     fs::remove_dir_all(dir.path().join("db")).unwrap();
-    assert!(is_corrupt(&open(dir.path())), "it is not made anew");
+    assert!(
+        is_corrupt(&open(dir.path())),
+        "the database must not be recreated"
+    );
     let (dir, _) = fixture.copy();
     fs::remove_file(dir.path().join("SYNCED")).unwrap();
     assert!(is_corrupt(&open(dir.path())));
 }
 
-/// Goal: damage in an older WAL file is rejected too, when some columns have moved to table files and others have not.
-/// Method: damage each of several files, by a flipped bit in the middle or by removal.
+/// Corruption in an older WAL file is also rejected when only some columns have been flushed. Each
+/// file in turn gets a bit flipped in the middle, or is removed.
 #[test]
 fn rejects_corruption_in_any_wal_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -365,7 +371,7 @@ fn rejects_corruption_in_any_wal_file() {
             put(&store, Column::State, &format!("{round}-{row}"), &[1; 100]);
             store.sync().unwrap();
         }
-        // A new WAL file; the log column still needs the old one.
+        // Start a new WAL file; the log column still needs the old one.
         let state = store.engine.family(Column::State);
         store.engine.db.flush_cf(state).unwrap();
     }
@@ -433,8 +439,8 @@ impl Bodies {
         }
     }
 
-    /// Number of bodies found in the files. Searches for two short pieces, because fragments of records and ends of
-    /// blocks may cut a body.
+    /// Returns the number of bodies found in the files. Searches for two short pieces of each,
+    /// because record fragments and block boundaries may split a body.
     fn count_in_files(&self, dir: &Path) -> usize {
         let mut needles: BTreeMap<&[u8], u64> = BTreeMap::new();
         for (index, body) in &self.0 {
@@ -450,7 +456,7 @@ impl Bodies {
     }
 }
 
-/// Eight entries per user.
+/// Returns the key of an entry, with eight entries per user.
 fn entry(index: u64) -> Bytes {
     Key::Entry(HOME, &format!("{:06}", index / 8), index % 8 + 1).encode()
 }
@@ -464,7 +470,7 @@ fn delete(store: &RocksStore, entries: impl IntoIterator<Item = u64>) {
     store.sync().unwrap();
 }
 
-/// Moves all rows to table files of the last level.
+/// Moves all rows into table files on the last level.
 fn compact_all(store: &RocksStore) {
     for column in [Column::Node, Column::Log, Column::State] {
         let family = store.engine.family(column);
@@ -479,9 +485,9 @@ fn compact_all(store: &RocksStore) {
     }
 }
 
-/// Goal: one look-up of many rows finds the same as many single look-ups, because dedup depends on rows that are *not*
-/// found. Method: rows that exist, never existed, are overwritten, or are deleted in one of three ways; in memory, in
-/// files and in both.
+/// A batched lookup returns the same as individual lookups, which matters because dedup depends on
+/// rows *not* being found. Covers rows that exist, never existed, were overwritten, or were deleted
+/// in one of three ways, whether in memory, in files or in both.
 #[test]
 fn get_many_matches_individual_gets() {
     const ROWS: u64 = 400;
@@ -527,7 +533,7 @@ fn get_many_matches_individual_gets() {
     assert_same("on the last level");
 }
 
-/// The table files of the state column, with their sizes in bytes.
+/// Returns the table files of the state column, with their sizes in bytes.
 fn state_files(store: &RocksStore) -> BTreeMap<String, u64> {
     let files = store.engine.db.live_files().unwrap().into_iter();
     let files = files.filter(|file| file.column_family_name == options::column_name(Column::State));
@@ -542,8 +548,9 @@ fn small_files() -> Options {
     }
 }
 
-/// Goal: deleted bodies leave every file (contract C5). Method: search all bytes of all files for random bodies, before
-/// and after; in the WAL, in table files, and among rows that stay.
+/// Deleted bodies are removed from every file (contract C5), whether they were in the WAL, in table
+/// files, or among live rows. The test searches all files for random bodies before and after the
+/// purge.
 #[test]
 fn purged_rows_are_in_no_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -580,8 +587,9 @@ fn purged_rows_are_in_no_file() {
     assert_eq!(store.purge().unwrap(), PurgeStats::default());
 }
 
-/// Goal: queues without deletions are not rewritten. Method: 6 MB of queues in a hundred table files of the last level.
-/// After the deletion of a few entries in two places nearly all files must be the same, and the bodies gone.
+/// Queues without deletions are not rewritten. With 6 MB of queues in a hundred last-level table
+/// files, purging a few entries in two places must remove their bodies and leave nearly all files
+/// unchanged.
 #[test]
 fn purge_does_not_rewrite_untouched_queues() {
     let dir = tempfile::tempdir().unwrap();
@@ -604,7 +612,7 @@ fn purge_does_not_rewrite_untouched_queues() {
         .sum();
     assert!(
         unchanged_bytes * 10 > bytes * 9,
-        "{unchanged_bytes} of {bytes} bytes stay, {purged:?}"
+        "{unchanged_bytes} of {bytes} bytes unchanged, {purged:?}"
     );
     assert!(purged.rewritten_bytes * 10 < bytes, "{purged:?}");
     let deleted = Bodies(
@@ -620,8 +628,8 @@ fn purge_does_not_rewrite_untouched_queues() {
     );
 }
 
-/// Goal: messages that are written and deleted between two reclaimings cause no rewriting, whatever rows are next to
-/// them. Method: as above, with one more entry for each user, written and deleted in memory.
+/// Messages that are written and deleted between two purges cause no rewrites, regardless of the
+/// adjacent rows.
 #[test]
 fn short_lived_entries_cause_no_rewrites() {
     let dir = tempfile::tempdir().unwrap();
@@ -650,8 +658,8 @@ fn short_lived_entries_cause_no_rewrites() {
     assert!(removed.is_empty(), "{removed:?} were rewritten");
 }
 
-/// Goal: each value shows the fill of its own bound. Method: move 4 MB of bodies from memory and WAL into table files,
-/// read them, delete some. Each step must show where the bytes are.
+/// Each value reports the usage of its own limit, as 4 MB of bodies move from the memtable and WAL
+/// into table files, are read, and are partly deleted.
 #[test]
 fn usage_tracks_bytes_through_memtable_wal_and_cache() {
     const BYTES: u64 = 4_000_000;
@@ -661,7 +669,7 @@ fn usage_tracks_bytes_through_memtable_wal_and_cache() {
     Bodies::random(400, 10_000).put(&store, Column::State, entry);
     store.sync().unwrap();
     let after_write = store.usage().unwrap();
-    // RocksDB takes memory in pieces of 1 MiB, and one may have existed before.
+    // RocksDB allocates memory in 1 MiB blocks, and one may have existed already.
     assert!(
         after_write.write_buffer_bytes > before.write_buffer_bytes + BYTES / 2,
         "{before:?}, {after_write:?}"
@@ -696,7 +704,7 @@ fn usage_tracks_bytes_through_memtable_wal_and_cache() {
     assert!(purged.wal_bytes < BYTES / 2, "{purged:?}");
 }
 
-/// Goal: a restart forgets no deletion. Method: crash between deletion and reclaiming, then reclaim in the copy.
+/// A deletion is still purged after a crash between the deletion and the purge.
 #[test]
 fn deletions_before_crash_are_purged_after_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -722,8 +730,8 @@ fn deletions_before_crash_are_purged_after_restart() {
     );
 }
 
-/// Goal: files that a frozen view still reads cause no error, and are reclaimed later. Method: a view from after the
-/// deletion is in the middle of a scan, so RocksDB keeps the files.
+/// Files that a snapshot is still reading cause no error and are purged later. A snapshot taken
+/// after the deletion is mid-scan, so RocksDB retains the files.
 #[test]
 fn files_pinned_by_scan_are_purged_afterward() {
     let dir = tempfile::tempdir().unwrap();
@@ -745,8 +753,8 @@ fn files_pinned_by_scan_are_purged_afterward() {
     assert_eq!(bodies.count_in_files(dir.path()), 8);
 }
 
-/// Goal: rows that a frozen view needs are reclaimed when the view is gone. Method: one view from before the deletion,
-/// and one from after it, which must delay nothing.
+/// Rows that a snapshot needs are purged once it is dropped. A snapshot taken after the deletion
+/// does not delay the purge.
 #[test]
 fn rows_pinned_by_snapshot_are_purged_after_drop() {
     let dir = tempfile::tempdir().unwrap();

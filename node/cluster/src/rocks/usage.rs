@@ -1,7 +1,7 @@
-//! How much of the database's bounds is used.
+//! Resource usage of the database, relative to its limits.
 //!
-//! Without a column name RocksDB reports on its own default column, which has a separate cache and separate memory, and
-//! no rows of Roost. So each query names a column.
+//! Without a column name, RocksDB reports on its default column, which has its own cache and memory
+//! and holds none of Roost's rows. Every query therefore specifies a column.
 
 use std::path::Path;
 

@@ -1,13 +1,17 @@
-//! Finds two kinds of headers in log files that RocksDB's reader cannot handle, before it reads them.
+//! Finds two kinds of log record headers that RocksDB's reader cannot handle, before it reads them.
 //!
-//! WAL and MANIFEST are blocks of 32 KiB, filled with records: checksum (4 bytes), length (2, little-endian), type (1),
-//! payload; see RocksDB's `db/log_format.h`. The reader looks at the type before the checksum:
-//! - A type for recycled files, in a file that is not recycled, makes the reader read the same header for ever. One
-//!   flipped bit then hangs the start instead of being rejected (facebook/rocksdb#11968 is the same loop).
-//! - A header of zeros makes the reader skip the rest of the block without an error, and continue after it.
+//! WAL and MANIFEST files consist of 32 KiB blocks filled with records: checksum (4 bytes), length
+//! (2, little-endian), type (1), payload; see RocksDB's `db/log_format.h`. The reader inspects the
+//! type before it verifies the checksum:
+//! - A recyclable record type in a file that is not recycled makes the reader reread the same
+//!   header forever. A single flipped bit then hangs startup instead of being rejected
+//!   (facebook/rocksdb#11968 is the same loop).
+//! - An all-zero header makes the reader silently skip the rest of the block and continue with the
+//!   next.
 //!
-//! Roost writes neither. [`disarm`] gives such a header a type that no version knows. Then its checksum fails, and
-//! recovery ends there as at any damaged record. [`Disarmed::restore`] restores the old types.
+//! Roost writes neither. [`patch`] gives such a header a type that no version knows. Its checksum
+//! then fails, and recovery stops there as it does at any corrupt record.
+//! [`PatchedHeaders::restore`] restores the original types.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -28,7 +32,8 @@ struct Header {
     original: u8,
 }
 
-/// Searches all WAL and MANIFEST files for headers that would hang or mislead RocksDB, and changes their type.
+/// Scans all WAL and MANIFEST files for headers that would hang or mislead RocksDB, and changes
+/// their type.
 pub(crate) fn patch(db_dir: &Path) -> io::Result<PatchedHeaders> {
     let mut patched = PatchedHeaders(Vec::new());
     for entry in fs::read_dir(db_dir)? {
@@ -37,8 +42,8 @@ pub(crate) fn patch(db_dir: &Path) -> io::Result<PatchedHeaders> {
             .file_name()
             .is_some_and(|name| name.as_encoded_bytes().starts_with(b"MANIFEST-"));
         if is_manifest {
-            // After a power loss the tail of a MANIFEST may be zeros, and RocksDB reads nothing after them that is not
-            // referred to.
+            // After a power loss, the tail of a MANIFEST may be zeros, and RocksDB reads nothing
+            // unreferenced after them.
             patched.scan_file(&path, is_recycled)?;
         } else if path.extension().is_some_and(|ext| ext == "log") {
             patched.scan_file(&path, |header| is_recycled(header) || is_zero(header))?;
@@ -86,8 +91,9 @@ impl PatchedHeaders {
     }
 }
 
-/// The offset and value of the type in the first bad header of a block. The reader drops the rest of a block after a
-/// bad record, so one header per block is enough. The reader itself checks the checksums.
+/// Returns the offset and value of the type byte in a block's first bad header. The reader drops
+/// the rest of a block after a bad record, so one header per block is enough. Checksums are left to
+/// the reader.
 fn first_bad_type(block: &[u8], is_bad: impl Fn(&[u8]) -> bool) -> Option<(usize, u8)> {
     let mut at = 0;
     while let Some(header) = block.get(at..at + HEADER_BYTES) {
@@ -103,7 +109,8 @@ fn payload_bytes(header: &[u8]) -> usize {
     usize::from(u16::from_le_bytes([header[4], header[5]]))
 }
 
-/// The types of `db/log_format.h` whose headers are longer, because they carry the file's number.
+/// Whether the type is one of those in `db/log_format.h` whose longer headers include the file
+/// number.
 fn is_recycled(header: &[u8]) -> bool {
     matches!(header[TYPE_OFFSET], 5..=8 | 11 | 131)
 }
@@ -124,7 +131,7 @@ mod tests {
         record
     }
 
-    /// A block that ends in a trailer too short for a header, then a second block.
+    /// Builds a block that ends in a trailer too short for a header, followed by a second block.
     fn file(second: &[u8]) -> Vec<u8> {
         let mut bytes = vec![9, 9, 9, 9];
         bytes.extend(((BLOCK_BYTES - HEADER_BYTES - 5) as u16).to_le_bytes());

@@ -1,8 +1,8 @@
-//! Errors as clients see them. Sessions, accounts and the edge make theirs here.
+//! Constructors for client-facing errors, used by sessions, accounts and the edge.
 
 use roost_proto::v1::{Code, Error};
 
-/// A final error: the same request will never succeed.
+/// Creates a permanent error: the same request will never succeed.
 pub fn permanent(code: Code, message: &str) -> Error {
     Error {
         code: code.into(),
@@ -11,7 +11,8 @@ pub fn permanent(code: Code, message: &str) -> Error {
     }
 }
 
-/// A retryable error: the client sends again, ids unchanged, after `retry_after_ms` milliseconds (0: at its own pace).
+/// Creates a retryable error: the client resends with the same ids after `retry_after_ms`
+/// milliseconds, or with its own backoff if that is 0.
 pub fn retryable(code: Code, message: &str, retry_after_ms: u64) -> Error {
     Error {
         retryable: true,
@@ -20,12 +21,12 @@ pub fn retryable(code: Code, message: &str, retry_after_ms: u64) -> Error {
     }
 }
 
-/// An error of the router, as the client sees it.
+/// Converts a router error to a client-facing error.
 pub fn from_router(error: &super::Error) -> Error {
-    /// The shard has no majority: an immediate retry would not help.
+    /// The shard has no majority, so an immediate retry would not help.
     const UNAVAILABLE_RETRY_MS: u64 = 500;
-    /// By then, a leader whose own disk is low has handed over its leadership. If all disks are low, retries at this rate are no
-    /// burden.
+    /// By then, a leader whose own disk is low has transferred its leadership. If all disks are
+    /// low, retries at this rate are harmless.
     const DISK_LOW_RETRY_MS: u64 = 1_000;
     let message = error.to_string();
     match error {
@@ -37,10 +38,10 @@ pub fn from_router(error: &super::Error) -> Error {
         }
         super::Error::DiskLow => retryable(Code::DiskLow, &message, DISK_LOW_RETRY_MS),
         super::Error::Internal(_) => {
-            tracing::error!(%error, "a request failed with an internal error");
+            tracing::error!(%error, "request failed with an internal error");
             retryable(
                 Code::Internal,
-                "internal error; see the server's log",
+                "internal error; see the server log",
                 UNAVAILABLE_RETRY_MS,
             )
         }

@@ -1,4 +1,4 @@
-//! Which node leads a shard, as far as this node knows, and whether it answers.
+//! Tracks each shard's leader, as far as this node knows, and whether it is responsive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,22 +11,23 @@ use tokio::time::Instant;
 
 use crate::replica::Replicas;
 
-/// Attempts at other nodes before a node that did not answer is tried again.
+/// Number of attempts on other nodes before an unresponsive node is tried again.
 const SKIP_ATTEMPTS: usize = 2;
 
-/// What this node knows about the leaders of all shards.
+/// This node's view of the leaders of all shards.
 pub(super) struct LeaderCache {
     replicas: Arc<Replicas>,
     /// See [`Peers::lost`](crate::peer::Peers::lost).
     lost: watch::Receiver<BTreeSet<NodeId>>,
-    /// The node that last answered as the leader of each shard; only a hint.
+    /// The node that last responded as each shard's leader; only a hint.
     pub(super) hints: Mutex<BTreeMap<ShardId, NodeId>>,
-    /// The shards with open requests, and the shards that were silent when their last request was given up. For the latter,
-    /// the next request knows of the silence from its start. Bounded by the number of shards.
+    /// The shards with pending requests, plus those that were unresponsive when their last request
+    /// was abandoned, so that the next request knows this from the start. Bounded by the number of
+    /// shards.
     pending: Mutex<BTreeMap<ShardId, PendingRequests>>,
 }
 
-/// This node's requests to one shard.
+/// This node's pending requests to one shard.
 struct PendingRequests {
     count: usize,
     responses: ResponseTracker,
@@ -42,14 +43,14 @@ impl LeaderCache {
         }
     }
 
-    /// Whether the shard does not answer this node. False if there was no request.
+    /// Whether the shard is not responding to this node. False if there were no requests.
     pub(super) fn is_unresponsive(&self, shard: ShardId) -> bool {
         let pending = self.pending.lock();
         let requests = pending.get(&shard);
         requests.is_some_and(|requests| requests.responses.is_silent(Instant::now()))
     }
 
-    /// Begins a request, which waits for its answer until the search is dropped.
+    /// Starts a request, which counts as pending until the search is dropped.
     pub(super) fn begin_search(&self, shard: ShardId) -> LeaderSearch<'_> {
         let mut pending = self.pending.lock();
         let requests = pending.entry(shard).or_insert_with(|| PendingRequests {
@@ -67,9 +68,10 @@ impl LeaderCache {
         }
     }
 
-    /// The node to ask next: the known leader, otherwise the nodes of the shard's replicas in turn. A node that does not
-    /// match `fits` is chosen only if no other node does. Without `fits` a leader that has just failed would be asked
-    /// again, because replicas here may still name it.
+    /// Returns the next node to try: the known leader, otherwise the shard's replicas in
+    /// round-robin order. A node that fails `is_eligible` is chosen only if all others do too.
+    /// Without this filter, a leader that has just failed would be retried, because local replicas
+    /// may still report it.
     pub(super) fn candidate(
         &self,
         shard: ShardId,
@@ -98,8 +100,8 @@ impl LeaderCache {
         *self.replicas.get(shard)?.leader().borrow()
     }
 
-    /// Reports new leaders that a replica on this node learns of. The leader that the replica names now is no news: the
-    /// hint that led to `node` may be newer.
+    /// Watches for new leaders that a local replica learns of. The leader that the replica
+    /// currently reports does not count, because the hint that led to `node` may be newer.
     pub(super) fn watch_leader(&self, shard: ShardId, node: NodeId) -> LeaderWatch {
         let leaders = self.replicas.get(shard).map(|replica| replica.leader());
         let initial = leaders.as_ref().and_then(|leaders| *leaders.borrow());
@@ -111,22 +113,22 @@ impl LeaderCache {
     }
 }
 
-/// One request's search for the leader of its shard.
+/// One request's search for its shard's leader.
 pub(super) struct LeaderSearch<'a> {
     leaders: &'a LeaderCache,
     shard: ShardId,
-    /// Nodes asked so far.
+    /// Number of nodes tried so far.
     attempts: usize,
-    /// The leader that the last node has named.
+    /// The leader that the last node redirected to.
     redirect: Option<NodeId>,
-    /// The last node that could not answer.
+    /// The last node that failed to serve the request.
     last_failed: Option<NodeId>,
-    /// The last node that did not answer, and the number of `tries` up to which it is skipped.
+    /// The last node that did not respond, and the value of `attempts` up to which it is skipped.
     skipped: Option<(NodeId, usize)>,
 }
 
 impl LeaderSearch<'_> {
-    /// The node to ask next. `None` if the shard is not placed.
+    /// Returns the next node to try, or `None` if the shard is not placed.
     pub(super) fn next_node(&mut self) -> Option<NodeId> {
         let (attempts, redirect) = (self.attempts, self.redirect.take());
         self.attempts += 1;
@@ -137,7 +139,8 @@ impl LeaderSearch<'_> {
         })
     }
 
-    /// The shard's nodes that cannot be reached from this node. Another node may pass the request on to them.
+    /// Returns the shard's nodes that are unreachable from this node. Another node may forward the
+    /// request to them.
     pub(super) fn unreachable(&self) -> Vec<String> {
         let placement = self.leaders.replicas.context.placement();
         let nodes = placement.replicas(self.shard).iter().map(|(_, node)| *node);
@@ -153,7 +156,7 @@ impl LeaderSearch<'_> {
             || self.leaders.lost.borrow().contains(&node)
     }
 
-    /// Returns when `node`, which is asked now, does not answer.
+    /// Completes once `node`, the current target, counts as unresponsive.
     pub(super) async fn wait_until_unresponsive(&self, node: NodeId) {
         let sent_at = Instant::now();
         while let Some(deadline) = self.unresponsive_at(node, sent_at) {
@@ -161,14 +164,14 @@ impl LeaderSearch<'_> {
         }
     }
 
-    /// `None` if the time has passed.
+    /// Returns the time at which `node` counts as unresponsive, or `None` if that time has passed.
     fn unresponsive_at(&self, node: NodeId, sent_at: Instant) -> Option<Instant> {
         let shards = self.leaders.pending.lock();
         let deadline = shards.get(&self.shard)?.responses.silent_at(node, sent_at);
         Some(deadline).filter(|at| *at > Instant::now())
     }
 
-    /// A node has answered as the leader.
+    /// Records that a node responded as the leader.
     pub(super) fn record_response(&self, node: NodeId) {
         self.leaders.hints.lock().insert(self.shard, node);
         if let Some(requests) = self.leaders.pending.lock().get_mut(&self.shard) {
@@ -176,31 +179,33 @@ impl LeaderSearch<'_> {
         }
     }
 
-    /// A node could not answer: others are asked first.
+    /// Records that a node failed to serve the request, so that others are tried first.
     pub(super) fn last_failed(&mut self, node: NodeId) {
         self.leaders.hints.lock().remove(&self.shard);
         self.last_failed = Some(node);
     }
 
-    /// There is a new leader, which may be the node that has failed.
+    /// Clears the last failure after an election, because the failed node may be the new leader.
     pub(super) fn clear_failure(&mut self) {
         self.last_failed = None;
     }
 
-    /// A node did not answer: it counts as out of reach for the next attempts.
+    /// Treats a node that did not respond as unreachable for the next attempts.
     pub(super) fn skip(&mut self, node: NodeId) {
         self.skipped = Some((node, self.attempts + SKIP_ATTEMPTS));
     }
 
-    /// Node `by` has named another node as the leader. Returns whether to ask that node without a back-off.
+    /// Handles a redirect from `responder` to `leader`. Returns whether to follow it without a
+    /// backoff.
     pub(super) fn follow_redirect(&mut self, responder: NodeId, leader: NodeId) -> bool {
         if self.is_unreachable(leader) {
-            // The node that named this leader is this node itself, or it could not reach the leader either.
+            // The responder is either this node itself, or could not reach the leader either.
             self.last_failed = Some(responder);
             return false;
         }
         self.redirect = Some(leader);
-        // Only every second time: old hints could make two nodes name each other forever.
+        // Only every other time, because stale hints could make two nodes redirect to each other
+        // forever.
         self.attempts % 2 == 1
     }
 }
@@ -217,23 +222,23 @@ impl Drop for LeaderSearch<'_> {
     }
 }
 
-/// Reports when a node other than `node` leads the shard.
+/// Detects when a node other than `node` leads the shard.
 pub(super) struct LeaderWatch {
     leaders: Option<watch::Receiver<Option<NodeId>>>,
-    /// The leader at the start. This node counts as news only after another node has led.
+    /// The leader at the start. It counts as a change only after another node has led.
     initial: Option<NodeId>,
     node: NodeId,
 }
 
 impl LeaderWatch {
-    /// Returns when a replica on this node learns that a node other than `node` leads. Never returns without such a
-    /// replica.
+    /// Completes when a local replica learns that a node other than `node` leads. Never completes
+    /// if there is no local replica.
     pub(super) async fn wait_for_move(&mut self) {
         let node = self.node;
         self.wait_for_change(|leader| leader != node).await;
     }
 
-    /// Returns when a replica on this node learns of a new leader, which may be `node`.
+    /// Completes when a local replica learns of a new leader, which may be `node`.
     pub(super) async fn wait_for_election(&mut self) {
         self.wait_for_change(|_| true).await;
     }
@@ -263,8 +268,8 @@ mod tests {
     use super::*;
     use crate::testing::{MockPeers, SHARD, node, router};
 
-    /// Goal: a leader that is slow but answers is not treated as frozen. Method: one request waits while other requests
-    /// are answered, first by the same node and then by another node.
+    /// A slow but responsive leader is not treated as frozen. One request waits while others get
+    /// responses, first from the same node and then from another.
     #[tokio::test(start_paused = true)]
     async fn waits_for_slow_leader_that_responds_to_other_requests() {
         let router = router(&Arc::new(MockPeers::new(|_, _| None)));
@@ -285,13 +290,13 @@ mod tests {
         assert_eq!(
             timed_out,
             Duration::from_secs(9),
-            "the last answer came after 6 s"
+            "the last response arrived after 6 s"
         );
     }
 
-    /// Goal: the leader that a replica here named when a session attached is no news, but becomes news after another node has
-    /// led. Otherwise the session would stay at a frozen leader. Method: the first node leads, then the node that was asked,
-    /// then the first node again.
+    /// The leader that the local replica reported when a session attached does not count as a
+    /// change, unless another node has led in between. Otherwise the session would stay attached to
+    /// a frozen leader.
     #[tokio::test]
     async fn reelected_leader_counts_as_change() {
         let (sender, leaders) = watch::channel(Some(node(1)));

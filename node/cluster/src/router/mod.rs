@@ -1,9 +1,9 @@
-//! Sends requests to the leader of a shard. The caller does not notice when the leader changes.
+//! Routes requests to a shard's leader. Leader changes are transparent to the caller.
 //!
-//! The router retries a request with unchanged ids until its deadline. If the outcome of an attempt is unknown, the retry
-//! may apply the request a second time, so every command must be safe to apply twice.
+//! The router retries a request with the same ids until its deadline. If the outcome of an attempt
+//! is unknown, the retry may apply the request a second time, so every command must be idempotent.
 //!
-//! The router also answers what the routers of other nodes ask this node ([`peer_service`]).
+//! The router also serves requests from the routers of other nodes ([`peer_service`]).
 
 pub mod client_errors;
 mod leader_cache;
@@ -35,40 +35,40 @@ use crate::context::{NodeContext, Placement};
 use crate::peer::{self, Lane, Peers};
 use crate::replica::{self, Replicas, proposal};
 
-/// Shortest back-off between two attempts.
+/// Minimum backoff between attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// Longest back-off between two attempts.
+/// Maximum backoff between attempts.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
 
-/// Time limit for counting in a limit. A new leader is elected within this time.
+/// Timeout for charging a rate limit. Long enough for a new leader to be elected.
 const CHARGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why the router gave up a request.
+/// The reason that the router gave up on a request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// No leader answered within the deadline. It is unknown whether the request was applied.
-    #[error("shard {shard} has no leader that answers; is a majority of its nodes up?")]
+    /// No leader responded before the deadline. The request may or may not have been applied.
+    #[error("shard {shard} has no reachable leader; check that a majority of its nodes is up")]
     Unavailable {
         /// The shard.
         shard: ShardId,
     },
-    /// The leader or the link to it is full.
+    /// The leader, or the link to it, is overloaded.
     #[error("the shard's leader is overloaded")]
     Overloaded {
-        /// Back-off before a retry, milliseconds.
+        /// Backoff before a retry, in milliseconds.
         retry_after_ms: u64,
     },
-    /// The leader takes no new messages.
-    #[error("the disk of the shard's leader, or of too many of its replicas, is nearly full")]
+    /// The leader accepts no new messages because disk space is low.
+    #[error("the disk is nearly full on the shard's leader or on too many of its replicas")]
     DiskLow,
-    /// A broken node or a bug.
+    /// A node failure or a bug.
     #[error("{0}")]
     Internal(String),
 }
 
 /// Sends requests to the leaders of all shards.
 pub struct Router {
-    /// What all parts of this node share.
+    /// State shared by all components of this node.
     pub context: Arc<NodeContext>,
     /// The replicas on this node.
     pub replicas: Arc<Replicas>,
@@ -78,7 +78,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// The router of the node that has these replicas.
+    /// Creates the router for the node that hosts `replicas`.
     #[must_use]
     pub fn new(replicas: Arc<Replicas>) -> Self {
         Self {
@@ -89,17 +89,17 @@ impl Router {
         }
     }
 
-    /// Where shards live now.
+    /// Returns the current shard placement.
     #[must_use]
     pub fn placement(&self) -> Arc<Placement> {
         self.context.placement()
     }
 
-    /// Reads the cluster's state from the meta shard's leader. The returned placement is what that leader confirmed, and not a
-    /// newer one that this node has heard of elsewhere.
+    /// Reads the cluster state from the meta shard's leader. Returns the placement that this leader
+    /// confirmed, even if this node has learned of a newer one elsewhere.
     ///
     /// # Errors
-    /// See [`Error`]. This node then keeps the placement that it has.
+    /// See [`Error`]. This node then keeps its current placement.
     pub async fn refresh_placement(&self, timeout: Duration) -> Result<Arc<Placement>, Error> {
         let current = self.placement();
         let request = shard_request::Request::ReadCluster(ReadCluster {
@@ -119,40 +119,41 @@ impl Router {
         }
     }
 
-    /// The shard of a user.
+    /// Returns a user's shard.
     #[must_use]
     pub fn shard_of(&self, user: &roost_base::types::UserId) -> ShardId {
         ShardId::of(user, self.context.placements.borrow().shards)
     }
 
-    /// Whether the shard has answered none of this node's requests for longer than an election takes. False if there was
-    /// no request.
+    /// Whether the shard has not responded to any of this node's requests for longer than an
+    /// election takes. False if there were no requests.
     #[must_use]
     pub fn is_unresponsive(&self, shard: ShardId) -> bool {
         self.leaders.is_unresponsive(shard)
     }
 
-    /// Checks that clients may be sent to this node: it belongs to its cluster, is not stopping, and its replicas have
-    /// caught up.
+    /// Checks that clients may be routed to this node: it is a member of its cluster, is not
+    /// shutting down, and its replicas have caught up.
     ///
     /// # Errors
-    /// What the node waits for, as a text for the operator.
+    /// A description, for the operator, of what the node is waiting for.
     pub fn readiness(&self) -> Result<(), String> {
         self.context.health.readiness()?;
         if self.placement().has_left(self.context.node_id) {
-            let reason = "this node has left the cluster: stop it, and delete its data directory";
+            let reason = "this node has left the cluster; stop it and delete its data directory";
             return Err(reason.to_owned());
         }
         self.replicas.readiness()
     }
 
-    /// See [`Replicas::cut_off`].
+    /// See [`Replicas::watch_partitioned`].
     #[must_use]
     pub fn watch_partitioned(&self) -> watch::Receiver<bool> {
         self.replicas.watch_partitioned()
     }
 
-    /// Proposes a command at the shard's leader, wherever it is, and waits until it is committed and applied.
+    /// Proposes a command to the shard's leader, local or remote, and waits until it is committed
+    /// and applied.
     ///
     /// # Errors
     /// See [`Error`].
@@ -166,7 +167,7 @@ impl Router {
             .await
     }
 
-    /// As [`Router::propose`], for an encoded command.
+    /// Like [`Router::propose`], but takes an encoded command.
     ///
     /// # Errors
     /// See [`Error`].
@@ -185,7 +186,7 @@ impl Router {
         }
     }
 
-    /// Asks the shard's leader, wherever it is.
+    /// Sends a request to the shard's leader, local or remote.
     ///
     /// # Errors
     /// See [`Error`].
@@ -222,7 +223,8 @@ impl Router {
         }
     }
 
-    /// Takes from a limit that holds on all nodes together. Returns how long to wait; zero if it is allowed.
+    /// Charges a cluster-wide rate limit. Returns the time to wait, or zero if the operation is
+    /// allowed.
     ///
     /// # Errors
     /// See [`Error`].
@@ -236,10 +238,10 @@ impl Router {
         }
     }
 
-    /// Attaches a session at the leader of the user's shard, wherever that is.
+    /// Attaches a session to the leader of the user's shard, local or remote.
     ///
     /// # Errors
-    /// See [`Error`]; a rejection is in the response.
+    /// See [`Error`]. Rejections are returned in the response.
     pub async fn attach(
         &self,
         request: AttachRequest,
@@ -250,8 +252,8 @@ impl Router {
         let reply = self.call_leader(shard, timeout, |node, attempt_timeout, _| {
             let request = request.clone();
             let stream = &stream;
-            // Create this before the request is sent: a leader that is elected while the request is on its way must count
-            // as news.
+            // Create this before sending the request, so that a leader elected while it is in
+            // flight counts as a change.
             let leader_watch = self.leaders.watch_leader(shard, node);
             async move {
                 // Bounded by the windows of `request`: every push needs credit, except the last.
@@ -282,8 +284,8 @@ impl Router {
         Ok((attached, response))
     }
 
-    /// Tries nodes until one answers as the leader. `attempt` receives the shard's nodes that cannot be reached from this
-    /// node, so that another node can pass the request on to them.
+    /// Tries nodes until one responds as the leader. `attempt` receives the shard's nodes that are
+    /// unreachable from this node, so that another node can forward the request to them.
     async fn call_leader<A>(
         &self,
         shard: ShardId,
@@ -338,7 +340,7 @@ impl Router {
     }
 }
 
-/// What an attempt's answer means for the request.
+/// Decides how to proceed after an attempt's reply.
 fn classify_reply(
     shard: ShardId,
     node: NodeId,
@@ -350,7 +352,7 @@ fn classify_reply(
             response: Some(response::Response::Failure(failure)),
         }) => failure,
         Ok(response) => {
-            metrics::FORWARDS.of("answered").increment(1);
+            metrics::FORWARDS.of("ok").increment(1);
             return NextAction::Return(response);
         }
         Err(peer::Error::Overloaded(_)) => {
@@ -377,7 +379,7 @@ fn classify_reply(
         }
         replica::Error::DiskLow => NextAction::Fail(Error::DiskLow),
         replica::Error::Internal(message) => {
-            tracing::warn!(%shard, %node, message, "a node failed to perform a request");
+            tracing::warn!(%shard, %node, message, "request failed on a node");
             metrics::FORWARDS.of("failed").increment(1);
             NextAction::Retry
         }
@@ -391,7 +393,7 @@ fn classify_reply(
     }
 }
 
-/// Back-off for callers when the link to the leader is full, milliseconds.
+/// Backoff for callers when the link to the leader is full, in milliseconds.
 const LINK_OVERLOAD_RETRY_MS: u64 = 50;
 
 enum NextAction {
@@ -402,5 +404,5 @@ enum NextAction {
 }
 
 fn unexpected_response() -> Error {
-    Error::Internal("a node's answer does not fit the request".to_owned())
+    Error::Internal("a node's response does not match the request".to_owned())
 }

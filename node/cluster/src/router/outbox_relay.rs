@@ -1,9 +1,11 @@
-//! The outbox pump: sends outbox rows from the shards that this node leads to their destination shards.
+//! The outbox relay, which forwards outbox rows from the shards that this node leads to their
+//! destination shards.
 //!
-//! Rows are sent in order. The destination applies each row once, because it keeps a mark for each source. Rows are
-//! removed at the source only after the destination has committed them. Each (source, destination) pair has its own pump,
-//! so a dead destination does not delay the others. Receipts and copies of messages have separate pumps, too
-//! ([`ShardId::copies`]): a destination takes no copies while its disk is low, but receipts.
+//! Rows are sent in order. The destination applies each row exactly once, because it keeps a
+//! watermark per source. Rows are removed at the source only after the destination has committed
+//! them. Each (source, destination) pair has its own relay, so a dead destination does not delay
+//! the others. Receipts and message copies also have separate relays ([`ShardId::copy_outbox`]),
+//! because a destination whose disk is low accepts receipts but not copies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,25 +25,27 @@ use super::{Error, Router};
 use crate::replica::proposal::encode_lingering;
 use crate::replica::{Linger, Replica};
 
-/// Rows in one command to the destination.
+/// Maximum number of rows per command to the destination.
 const ROWS_MAX: usize = 256;
-/// Bytes of receipts in one command to the destination, unless a single receipt is larger. A row may name thousands of
-/// ranges, and the command must fit into the destination's queue of proposals.
+/// Maximum bytes of receipts per command to the destination, unless a single receipt is larger. A
+/// row may list thousands of ranges, and the command must fit into the destination's proposal
+/// queue.
 const ROWS_BYTES_MAX: u64 = 32 * 1024;
-/// The same for copies of messages, as for a batch of new messages.
+/// Maximum bytes of message copies per command, the same as for a batch of new messages.
 const COPIES_BYTES_MAX: u64 = 512 * 1024;
-/// How long one attempt to reach the destination may take.
+/// Timeout for one attempt to reach the destination.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// First and longest wait after a failed attempt.
+/// Initial and maximum backoff after a failed attempt.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-/// So many delivered rows are removed at once. Fewer rows [linger](Linger), so that one command removes several. If the leader
-/// changes before, the next leader sends the rows again, and the destination skips them.
+/// Number of delivered rows that triggers an immediate trim. Fewer rows [linger](Linger), so that
+/// one command removes several. If the leader changes first, the next leader resends the rows and
+/// the destination skips them.
 const TRIM_ROWS: u64 = 1024;
 
 type Route = (ShardId, ShardId);
 
-/// Runs until it is dropped: one task for each pair that has rows.
+/// Spawns a task for each route that has rows. Runs until dropped.
 pub async fn run(router: Arc<Router>) {
     let relays = Arc::new(Relays::default());
     loop {
@@ -65,8 +69,8 @@ pub async fn run(router: Arc<Router>) {
     }
 }
 
-/// The running pumps, and the signal that tells each pump of new rows. Bounded by twice the number of shards led here
-/// times the number of all shards.
+/// The running relays, each with the signal that notifies it of new rows. Bounded by twice the
+/// number of locally led shards times the total number of shards.
 #[derive(Default)]
 struct Relays(Mutex<BTreeMap<Route, Arc<WakeSignal>>>);
 
@@ -77,7 +81,8 @@ struct WakeSignal {
 }
 
 impl Relays {
-    /// The signal for a new pump, if the pair has none yet. Otherwise the running pump is signalled.
+    /// Returns the signal for a new relay if the route has none yet. Otherwise wakes the running
+    /// relay.
     fn start_or_wake(&self, route: Route) -> Option<Arc<WakeSignal>> {
         let mut running = self.0.lock();
         if let Some(signal) = running.get(&route) {
@@ -91,7 +96,8 @@ impl Relays {
         Some(signal)
     }
 
-    /// True if the pump may end; false if it was signalled and must look for rows again.
+    /// Returns true if the relay may exit, or false if it was signaled and must check for rows
+    /// again.
     fn try_finish(&self, route: Route) -> bool {
         let mut running = self.0.lock();
         let raised = running.get(&route);
@@ -108,17 +114,17 @@ fn update_gauge(running: &BTreeMap<Route, Arc<WakeSignal>>) {
     metrics::OUTBOX_RELAYS.handle().set(running.len() as f64);
 }
 
-/// Sends the rows of one outbox to their destination.
+/// Forwards the rows of one outbox to their destination.
 struct OutboxRelay<'a> {
     router: &'a Router,
     replica: &'a Replica,
-    /// The destination, as the outbox names it.
+    /// The destination, as identified in the outbox.
     destination: ShardId,
     /// The number of the last row that the destination has committed.
     committed: u64,
     /// The number of the last row that has been removed at the source.
     trimmed: u64,
-    /// Started when the destination has committed the first row that has not been removed yet.
+    /// Started when the destination commits the first row that has not been removed yet.
     linger: Linger,
 }
 
@@ -134,8 +140,8 @@ impl<'a> OutboxRelay<'a> {
         }
     }
 
-    /// Sends rows until none is left, or until this node no longer leads the source. The next leader finds the remaining
-    /// rows.
+    /// Forwards rows until none remain or this node no longer leads the source. The next leader
+    /// finds any remaining rows.
     async fn run(mut self, signal: &WakeSignal) {
         let mut backoff = BACKOFF_RANGE.0;
         while self.replica.group().leader_info().borrow().role == crate::raft::Role::Leader {
@@ -144,7 +150,7 @@ impl<'a> OutboxRelay<'a> {
                 Ok(false) => return,
                 Err(error) => {
                     let source = self.replica.shard();
-                    tracing::debug!(%source, destination = %self.destination, %error, "cannot send outbox rows");
+                    tracing::debug!(%source, destination = %self.destination, %error, "failed to forward outbox rows");
                     metrics::OUTBOX_RETRIES.handle().increment(1);
                     tokio::time::sleep(backoff).await;
                     backoff = (backoff * 2).min(BACKOFF_RANGE.1);
@@ -153,7 +159,7 @@ impl<'a> OutboxRelay<'a> {
         }
     }
 
-    /// Sends one batch, or removes delivered rows; false if there was nothing to do.
+    /// Forwards one batch or removes delivered rows. Returns false if there was nothing to do.
     async fn step(&mut self, signal: &WakeSignal) -> Result<bool, Error> {
         let untrimmed = self.committed - self.trimmed;
         if untrimmed >= TRIM_ROWS || (untrimmed > 0 && self.linger.is_elapsed()) {
@@ -161,7 +167,7 @@ impl<'a> OutboxRelay<'a> {
                 self.trim().await?;
                 return Ok(true);
             }
-            // A backup needs the rows for a moment longer.
+            // A backup needs the rows a little longer.
             self.linger.restart();
         }
         if self.forward().await? {
@@ -175,7 +181,7 @@ impl<'a> OutboxRelay<'a> {
         Ok(true)
     }
 
-    /// Sends one batch; false if there were no rows.
+    /// Forwards one batch. Returns false if there were no rows.
     async fn forward(&mut self) -> Result<bool, Error> {
         let rows = self.next_rows()?;
         if rows.is_empty() {
@@ -213,13 +219,14 @@ impl<'a> OutboxRelay<'a> {
         Ok(true)
     }
 
-    /// The next rows that the destination has not committed yet.
+    /// Reads the next rows that the destination has not committed yet.
     fn next_rows(&mut self) -> Result<Vec<(u64, OutboxItem)>, Error> {
         let to_internal = |error: roost_state::storage::Error| Error::Internal(error.to_string());
         let view = self.replica.view();
         let reader = crate::replica::reader(&view);
         if self.committed == 0 {
-            // Start reading after the removed rows: they cost a reader as much as existing rows.
+            // Start after the removed rows, because their tombstones cost as much to scan as live
+            // rows.
             let head = reader.outbox_head(self.destination).map_err(to_internal)?;
             self.trimmed = head.trimmed_number;
             self.committed = self.trimmed;
@@ -255,7 +262,7 @@ impl<'a> OutboxRelay<'a> {
         Ok(())
     }
 
-    /// For [`Failpoint::OutboxTrimmed`]: rows count as delivered as soon as they are sent.
+    /// For [`Failpoint::OutboxTrimmed`]: treats rows as delivered as soon as they are sent.
     async fn forward_unconfirmed(&mut self, inbound: Inbound) -> Result<bool, Error> {
         self.committed = inbound
             .items

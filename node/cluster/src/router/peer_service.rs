@@ -1,5 +1,5 @@
-//! Answers the requests of other nodes, at the replicas of this node. If another node cannot reach a shard's leader, this
-//! node passes the request on to the leader.
+//! Serves requests from other nodes using this node's replicas. If another node cannot reach a
+//! shard's leader, this node forwards the request to the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +23,10 @@ use crate::context::NodeContext;
 use crate::peer::{Lane, LinkId, LinkPushes, Peers, Service};
 use crate::replica::{DeliveryTarget, Error, Replicas};
 
-/// Time-out of a request that this node makes to a leader on behalf of another node.
+/// Timeout for a request that this node forwards to a leader on behalf of another node.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The service behind the peer listener. Calls of this node to itself use it, too.
+/// The service behind the peer listener. It also handles this node's calls to itself.
 pub struct PeerService(pub Arc<Router>);
 
 impl Service for PeerService {
@@ -44,7 +44,8 @@ impl Service for PeerService {
                 ))
             })
             .boxed(),
-            // Another node cannot reach the leader and asks for help. This node's own requests are not relayed here.
+            // The caller cannot reach the leader and needs a relay. This node's own requests are
+            // not relayed.
             Some(PeerRequest::Shard(shard))
                 if !shard.unreachable.is_empty() && from != context.node_id =>
             {
@@ -54,7 +55,8 @@ impl Service for PeerService {
             Some(PeerRequest::Shard(shard)) => {
                 respond(async move { handle(&replicas, shard).await }).boxed()
             }
-            // The asking leader may not know yet that this node is stopping. Leadership would have to move again at once.
+            // The requesting leader may not know yet that this node is shutting down. Leadership
+            // would have to move again immediately.
             Some(PeerRequest::TransferLeader(_)) if context.health.is_stopping() => {
                 respond(async { Err(Error::NoReplica) }).boxed()
             }
@@ -157,12 +159,13 @@ async fn handle_file(context: &NodeContext, request: MediaRequest) -> Result<Pee
     }
     let result = blobs::handle_request(&context.blobs, request).await;
     result.map(PeerResponse::Media).map_err(|error| {
-        tracing::warn!(%error, "a user's file cannot be read or written");
-        Error::Internal(format!("a file: {error}"))
+        tracing::warn!(%error, "failed to read or write a user's file");
+        Error::Internal(format!("file operation failed: {error}"))
     })
 }
 
-/// Answers the request, or passes it on to the leader if the asking node cannot reach it but a majority can.
+/// Handles the request, or forwards it to the leader if the requesting node cannot reach it but a
+/// majority can.
 async fn relay(
     peers: &dyn Peers,
     replicas: &Replicas,
@@ -185,13 +188,13 @@ async fn relay(
         response = peers.call(leader, Lane::Traffic, RELAY_TIMEOUT, request) => response.ok(),
         Ok(_) = leaders.wait_for(|next| next.is_some_and(|next| next != leader)) => None,
     };
-    // Without an answer, the fate of the request is unknown.
+    // Without a response, the outcome of the request is unknown.
     response
         .and_then(|response| response.response)
         .ok_or(Error::Unknown)
 }
 
-/// Not an `async fn`: that would store the awaited future twice, and there is one such future for every call.
+/// Not an `async fn`, which would store the awaited future twice for every call.
 fn respond(
     result: impl Future<Output = Result<PeerResponse, Error>>,
 ) -> impl Future<Output = Response> {
@@ -200,7 +203,7 @@ fn respond(
     })
 }
 
-/// The error for a request of a later version.
+/// Returns the error for a request from a newer version.
 fn unknown_request() -> Error {
-    Error::Internal("this node does not know this type of request".to_owned())
+    Error::Internal("this node does not support this request type".to_owned())
 }

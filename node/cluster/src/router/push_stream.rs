@@ -1,4 +1,4 @@
-//! The pushes of an attachment, at the session's side.
+//! The session's end of an attachment's pushes.
 
 use std::sync::Arc;
 
@@ -10,18 +10,18 @@ use roost_proto::peer::{Detach, Grant, Push};
 use super::leader_cache::LeaderWatch;
 use crate::peer::{AttachmentId, Peers};
 
-/// Room that a session grants for pushes.
+/// Flow-control credits that a session grants for pushes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Credits {
-    /// Entries of the session's queue.
+    /// Number of queue entries.
     pub entries: u32,
     /// Bytes of their bodies.
     pub bytes: u64,
-    /// Receipts, and pushes that only name expired entries.
+    /// Number of receipts, and of pushes that only list expired entries.
     pub notices: u32,
 }
 
-/// The pushes of an attachment. Dropping the stream detaches the session.
+/// The stream of an attachment's pushes. Dropping it detaches the session.
 pub struct PushStream {
     pub(super) peers: Arc<dyn Peers>,
     pub(super) node: NodeId,
@@ -32,8 +32,9 @@ pub struct PushStream {
 }
 
 impl PushStream {
-    /// The next push. `None` if the link has broken, or if another node leads and the old leader does not know it because
-    /// it is cut off or frozen. The session must then attach again.
+    /// Returns the next push. Returns `None` if the link is broken, or if another node leads and
+    /// the old leader is unaware because it is partitioned or frozen. The session must then
+    /// reattach.
     pub async fn next(&mut self) -> Option<Push> {
         tokio::select! {
             biased;
@@ -42,7 +43,7 @@ impl PushStream {
         }
     }
 
-    /// Grants more room for pushes.
+    /// Grants more credits for pushes.
     pub fn grant(&self, credits: Credits) {
         let grant = Grant {
             attachment: self.number.0,

@@ -1,4 +1,4 @@
-//! This node's part in the recovery of a shard that has lost its majority for good.
+//! This node's part in recovering a shard that has permanently lost its majority.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use roost_proto::storage::{RecoverShard, ReplicaPlacement, command};
 use super::{Error, Router};
 use crate::replica;
 
-/// Time limit for the meta shard to record a recovery. Without an answer, the node reports it again later.
+/// Timeout for the meta shard to record a recovery. If it does not respond, the node reports the
+/// recovery again later.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Router {
@@ -37,7 +38,8 @@ impl Router {
         })
     }
 
-    /// Tells the meta shard which replicas a shard has, the leader first. It needs that only after a recovery.
+    /// Reports a shard's replicas, leader first, to the meta shard. This is needed only after a
+    /// recovery.
     ///
     /// # Errors
     /// See [`Error`].

@@ -41,7 +41,7 @@ async fn follows_hint_immediately_and_caches_it() {
     assert_eq!(script.called()[2..], [node(3)]);
 }
 
-/// Two nodes that name each other as the leader do not cause a busy loop.
+/// Two nodes that each report the other as the leader do not cause a busy loop.
 #[tokio::test(start_paused = true)]
 async fn backs_off_on_circular_hints() {
     let script = Arc::new(MockPeers::new(|at, _| {
@@ -77,8 +77,8 @@ async fn tries_all_replicas_until_deadline() {
     }
 }
 
-/// A replica may still name an old leader: the router would ask that node forever. Method: the placement or the last
-/// known leader names a silent node first.
+/// A replica may still report an old leader, which the router would otherwise retry forever. Here
+/// the placement or the cached leader points to an unresponsive node first.
 #[tokio::test(start_paused = true)]
 async fn failed_leader_is_not_retried_immediately() {
     let cluster_router = router(&Arc::new(MockPeers::new(|_, _| None)));
@@ -93,17 +93,17 @@ async fn failed_leader_is_not_retried_immediately() {
                 .leaders
                 .candidate(SHARD, attempts, |next| *next != node(unresponsive))
                 .unwrap();
-            assert_ne!(next, node(unresponsive), "try {attempts}");
+            assert_ne!(next, node(unresponsive), "attempt {attempts}");
             let hinted = cluster_router
                 .leaders
                 .candidate(SHARD, attempts, |_| true)
                 .unwrap();
-            assert_eq!(hinted, node(unresponsive), "a hint counts until it fails");
+            assert_eq!(hinted, node(unresponsive), "a hint is used until it fails");
         }
     }
 }
 
-/// Whether the request says that the first node cannot be reached.
+/// Whether the request lists the first node as unreachable.
 fn requests_relay(request: &Request) -> bool {
     let Some(request::Request::Shard(shard)) = &request.request else {
         return false;
@@ -111,7 +111,8 @@ fn requests_relay(request: &Request) -> bool {
     shard.unreachable == [node(1).to_string()]
 }
 
-/// A leader that cannot be reached from here is asked through another node, and directly again when it can.
+/// An unreachable leader is contacted through another node, and directly again once it is
+/// reachable.
 #[tokio::test(start_paused = true)]
 async fn partitioned_leader_is_reached_through_relay() {
     let script = Arc::new(MockPeers::new(|at, request| {
@@ -128,14 +129,15 @@ async fn partitioned_leader_is_reached_through_relay() {
         propose(&router).await.unwrap();
     }
     let called = script.called();
-    assert_eq!(called.len(), 2, "the node that answered is remembered");
+    assert_eq!(called.len(), 2, "the node that responded is cached");
     assert!(!called.contains(&node(1)));
     script.set_unreachable([]);
     propose(&router).await.unwrap();
     assert_eq!(script.called().last(), Some(&node(1)));
 }
 
-/// The same, while the links do not know yet that the leader is unreachable: only one attempt fails.
+/// The relay is also used before the links have detected that the leader is unreachable. Only one
+/// attempt fails.
 #[tokio::test(start_paused = true)]
 async fn newly_unreachable_leader_is_reached_through_relay() {
     let script = Arc::new(MockPeers::new(|at, request| match at == node(1) {
@@ -149,7 +151,8 @@ async fn newly_unreachable_leader_is_reached_through_relay() {
     assert_eq!(script.called().len(), 2);
 }
 
-/// A leader that could not be reached once is asked again soon, even if no other node can pass the request on.
+/// A leader that was unreachable once is retried soon, even if no other node can forward the
+/// request.
 #[tokio::test(start_paused = true)]
 async fn recovered_leader_is_retried() {
     let started = Instant::now();
@@ -166,8 +169,8 @@ async fn recovered_leader_is_retried() {
     assert!(elapsed < recovery_delay + 4 * BACKOFF_MAX, "{elapsed:?}");
 }
 
-/// The router retries after temporary errors: no leader yet, an unknown outcome, a node that starts or stops, a broken
-/// node.
+/// The router retries transient errors: no leader yet, an unknown outcome, a node that is starting
+/// or stopping, or a broken node.
 #[tokio::test(start_paused = true)]
 async fn temporary_errors_are_retried() {
     let transient = || {
@@ -206,8 +209,8 @@ async fn leader_rejections_are_not_retried() {
     }
 }
 
-/// Goal: an election does not count as silence. After a longer silence, the next request knows of it until the shard
-/// answers.
+/// An election does not make a shard count as unresponsive. After a longer outage, it counts as
+/// unresponsive for later requests too, until it responds.
 #[tokio::test(start_paused = true)]
 async fn shard_is_unresponsive_after_one_second_until_next_response() {
     let responding = Arc::new(AtomicBool::new(false));
@@ -219,7 +222,7 @@ async fn shard_is_unresponsive_after_one_second_until_next_response() {
     for (timeout_ms, unresponsive) in [(900, false), (900, false), (1_100, true), (10, true)] {
         let timeout = Duration::from_millis(timeout_ms);
         let result = tokio::time::timeout(timeout, propose(&router)).await;
-        assert!(result.is_err(), "no node answers");
+        assert!(result.is_err(), "no node responds");
         assert_eq!(
             router.is_unresponsive(SHARD),
             unresponsive,

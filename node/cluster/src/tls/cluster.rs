@@ -1,16 +1,17 @@
-//! Mutual TLS between nodes. It needs no certificate files, only the cluster's token.
+//! Mutual TLS between nodes. It needs no certificate files, only the cluster token.
 //!
-//! Every node derives the same certificate authority from the token, and issues itself a certificate that names its node
-//! id. Each side checks that the other's certificate comes from such an authority. The caller also checks that it reached
-//! the node that it wants, and the called node learns the caller's id from the certificate. So a process without the
-//! token can neither read nor join, and no node can be mistaken for another.
+//! Every node derives the same certificate authority from the token, and issues itself a
+//! certificate for its node id. Each side verifies that the other's certificate was issued by such
+//! an authority. The client also verifies that it reached the intended node, and the server learns
+//! the client's id from the certificate. A process without the token can therefore neither
+//! eavesdrop nor join, and no node can be mistaken for another.
 //!
-//! A token needs 32 random bytes. Any host that reaches the port gets a certificate signed with the derived key, and can
-//! test guesses of the token against it offline.
+//! A token needs 32 random bytes, because any host that can reach the port obtains a certificate
+//! signed with the derived key, and can brute-force the token against it offline.
 //!
-//! The certificates are valid from 1970 to 4096, because a node's clock may be wrong. To replace a token without an
-//! interruption, restart all nodes three times, one node after the other: first with the new token as the second of the
-//! list, then as the first, then alone.
+//! The certificates are valid from 1970 to 4096, because a node's clock may be wrong. To rotate the
+//! token without downtime, do three rolling restarts: first with the new token second in the list,
+//! then with it first, then with it alone.
 
 use std::sync::Arc;
 
@@ -31,45 +32,48 @@ use webpki::EndEntityCert;
 use super::crypto_provider;
 use super::development::LOOPBACK;
 
-/// The only protocol between nodes.
+/// The only protocol used between nodes.
 const HTTP2: &[u8] = b"h2";
-/// Salt and purpose of the key derivation (RFC 5869). Nodes with other values do not trust each other.
+/// Salt and purpose for key derivation (RFC 5869). Nodes with different values do not trust each
+/// other.
 const SALT: &[u8] = b"roost cluster token";
 const CA_PURPOSE: &[u8] = b"certificate authority";
 const LOCAL_PURPOSE: &[u8] = b"local clients";
-/// The DER encoding of an Ed25519 key (RFC 8410) up to its 32 secret bytes.
+/// The DER encoding of an Ed25519 key (RFC 8410), up to its 32 secret bytes.
 const ED25519_KEY_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
-/// A name that every node's certificate has, besides the node's id.
+/// A name that every node's certificate has in addition to the node id.
 const ANY_NODE: &str = "any-node";
 
-/// Why a node cannot issue its certificate.
+/// An error from issuing a node's certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The system gives no random numbers, or the library has a bug.
-    #[error("cannot issue this node's certificate: {0}")]
+    /// The system's random number generator failed, or the library has a bug.
+    #[error("failed to issue this node's certificate: {0}")]
     Certificate(#[from] rcgen::Error),
-    /// The TLS library rejects a certificate that this node issued. This is a bug.
+    /// The TLS library rejected a certificate that this node issued. This is a bug.
     #[error("cannot use this node's certificate: {0}")]
     Tls(#[from] rustls::Error),
 }
 
-/// The settings of one node's connections with other nodes. Cheap to clone.
+/// TLS configuration for a node's connections with other nodes. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ClusterTls {
-    /// For connections that other nodes open. [`peer`] tells which node has connected.
+    /// For incoming connections. [`peer_id`] returns the node that connected.
     pub server: Arc<ServerConfig>,
-    /// For connections to other nodes. [`name`] gives the name to connect to.
+    /// For outgoing connections. [`server_name`] returns the name to connect to.
     pub client: Arc<ClientConfig>,
-    /// For clients on this host that reject to send a password without TLS, while there is no other certificate. It is
-    /// self-signed, so people must confirm it, but only once: it is the same on every node and at every start.
+    /// For clients on this host that will not send a password without TLS, when no other
+    /// certificate is configured. It is self-signed, so users must accept it, but only once: it is
+    /// identical on every node and across restarts.
     pub local: Arc<ServerConfig>,
 }
 
 impl ClusterTls {
-    /// Issues a certificate for node `me` with the first token. Certificates of all `tokens` are accepted. Without any
-    /// token the node draws one, so that no other node can connect.
+    /// Issues a certificate for node `me` using the first token. Certificates from any of `tokens`
+    /// are accepted. If there are no tokens, a random one is generated, so that no other node can
+    /// connect.
     ///
     /// # Errors
     /// See [`Error`].
@@ -88,15 +92,15 @@ impl ClusterTls {
     }
 }
 
-/// The name that the called node's certificate must have. `None` accepts every node of the cluster, for a caller that does
-/// not know yet which node listens at an address.
+/// Returns the name that the server's certificate must have. `None` accepts any node of the
+/// cluster, for a caller that does not know yet which node listens at an address.
 #[must_use]
 pub fn server_name(expected: Option<NodeId>) -> ServerName<'static> {
     let name = expected.map_or_else(|| ANY_NODE.to_owned(), |node| node.to_string());
-    ServerName::try_from(name).expect("hexadecimal digits and dashes are a DNS name")
+    ServerName::try_from(name).expect("hex digits and dashes form a valid DNS name")
 }
 
-/// The node at the other end of a connection, after the handshake.
+/// Returns the id of the node at the other end of a connection, after the handshake.
 #[must_use]
 pub fn peer_id(connection: &CommonState) -> Option<NodeId> {
     let certificate = connection.peer_certificates()?.first()?;
@@ -105,7 +109,7 @@ pub fn peer_id(connection: &CommonState) -> Option<NodeId> {
     names.find_map(|name| NodeId::parse(name).ok())
 }
 
-/// What a node needs for connections with other nodes.
+/// A node's credentials and trust roots for connections with other nodes.
 struct Identity {
     /// The authorities of all accepted tokens.
     authorities: RootCertStore,
@@ -114,7 +118,7 @@ struct Identity {
 }
 
 impl Identity {
-    /// Issues a certificate for node `me`, with a new random key. There is at least one token.
+    /// Issues a certificate for node `me` with a new random key. `tokens` must not be empty.
     fn issue(tokens: &[Token], me: NodeId) -> Result<Self, Error> {
         let issuer = authority(&tokens[0])?;
         let mut authorities = RootCertStore::empty();
@@ -134,7 +138,7 @@ impl Identity {
     fn server_config(&self) -> Result<ServerConfig, Error> {
         let authorities = Arc::new(self.authorities.clone());
         let verifier = WebPkiClientVerifier::builder_with_provider(authorities, crypto_provider());
-        let verifier = verifier.build().expect("there is an authority");
+        let verifier = verifier.build().expect("there is at least one authority");
         let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier)
@@ -156,7 +160,7 @@ impl Identity {
     }
 }
 
-/// The settings of [`Trust::local`].
+/// Builds the configuration for [`ClusterTls::local`].
 fn local_config(token: &Token) -> Result<ServerConfig, Error> {
     let key = derive_key_pair(token, LOCAL_PURPOSE)?;
     let certificate = parameters("Roost", LOOPBACK.map(str::to_owned))?.self_signed(&key)?;
@@ -167,7 +171,7 @@ fn local_config(token: &Token) -> Result<ServerConfig, Error> {
     Ok(config)
 }
 
-/// The certificate authority of a token.
+/// Derives a token's certificate authority.
 fn authority(token: &Token) -> Result<CertifiedIssuer<'static, KeyPair>, Error> {
     let key = derive_key_pair(token, CA_PURPOSE)?;
     let mut parameters = parameters("Roost cluster", [])?;
@@ -175,12 +179,12 @@ fn authority(token: &Token) -> Result<CertifiedIssuer<'static, KeyPair>, Error> 
     Ok(CertifiedIssuer::self_signed(parameters, key)?)
 }
 
-/// What all keys of a token are derived from.
+/// Returns the secret from which all of a token's keys are derived.
 pub(super) fn root_secret(token: &Token) -> Prk {
     Salt::new(HKDF_SHA256, SALT).extract(token.reveal().as_bytes())
 }
 
-/// The key pair of a token for this purpose.
+/// Derives a token's key pair for the given purpose.
 fn derive_key_pair(token: &Token, purpose: &[u8]) -> Result<KeyPair, Error> {
     let mut key = [0; 48];
     let (head, secret) = key.split_at_mut(ED25519_KEY_PREFIX.len());
@@ -226,7 +230,7 @@ mod tests {
         tokens.map(Token::from).to_vec()
     }
 
-    /// Alice connects to `wanted` and reaches Bob.
+    /// Alice connects, expecting the node `expected`, and reaches Bob.
     async fn connect(
         alice_tokens: &[Token],
         bob_tokens: &[Token],
@@ -267,7 +271,7 @@ mod tests {
         assert!(connect(&[], &[], Some(bob())).await.is_err(), "no token");
     }
 
-    /// The caller trusts the server, so only the server can reject.
+    /// The client trusts the server, so only the server can reject the handshake.
     #[tokio::test]
     async fn server_rejects_untrusted_client() {
         let ours = tokens(["secret"]);
@@ -295,7 +299,8 @@ mod tests {
         }
     }
 
-    /// The three steps of a change, each between a node that is ahead and one that is behind.
+    /// Checks each of the three rotation steps between an updated node and one that is not updated
+    /// yet.
     #[tokio::test]
     async fn token_can_be_rotated_by_rolling_restarts() {
         let steps = [
@@ -328,8 +333,8 @@ mod tests {
         );
     }
 
-    /// Golden value: nodes of different versions must derive the same name and key, or a rolling update would split the
-    /// cluster.
+    /// Nodes of different versions must derive the same name and key, or a rolling update would
+    /// split the cluster.
     #[test]
     fn derived_authority_matches_golden_value() {
         let identity = Identity::issue(&tokens(["secret"]), alice()).expect("tokens");

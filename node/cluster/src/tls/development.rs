@@ -4,25 +4,25 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 
-/// The names and addresses at which a cluster on this host is reached.
+/// The names and addresses of a cluster on this host.
 pub(super) const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-/// Length of a line in a PEM file (RFC 7468).
+/// Line length in a PEM file (RFC 7468).
 const LINE_BYTES: usize = 64;
 
-/// A self-signed certificate and its key. A client that gets the certificate as its CA file trusts the server. It has no
-/// `Debug`, which would show the key.
+/// A self-signed certificate and its key. A client that uses the certificate as its CA file trusts
+/// the server. Does not implement `Debug`, which would expose the key.
 pub struct SelfSigned {
-    /// The certificate as PEM text.
+    /// The PEM-encoded certificate.
     pub certificate: String,
-    /// The secret key as PEM text.
+    /// The PEM-encoded private key.
     pub key: String,
 }
 
 impl SelfSigned {
-    /// Makes a certificate for the loopback addresses.
+    /// Generates a certificate for the loopback addresses.
     ///
     /// # Errors
-    /// When the system gives no random numbers.
+    /// Fails if the system's random number generator fails.
     pub fn generate() -> Result<Self, rcgen::Error> {
         let mut parameters = CertificateParams::new(LOOPBACK.map(str::to_owned))?;
         parameters
@@ -31,7 +31,7 @@ impl SelfSigned {
         Self::sign(&parameters)
     }
 
-    /// Signs a certificate with its own new key.
+    /// Self-signs a certificate with a new key.
     pub(super) fn sign(parameters: &CertificateParams) -> Result<Self, rcgen::Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = parameters.self_signed(&key)?;
@@ -42,7 +42,7 @@ impl SelfSigned {
     }
 }
 
-/// The text encoding of a certificate or key.
+/// Encodes a certificate or key as PEM.
 pub(super) fn pem(label: &str, der: &[u8]) -> String {
     let text = STANDARD.encode(der);
     let mut pem = format!("-----BEGIN {label}-----\n");

@@ -1,8 +1,9 @@
-//! TLS: the certificates and settings of encrypted connections. This module opens no connection.
+//! TLS certificates and configuration. This module opens no connections.
 //!
-//! Between nodes, the cluster's token takes the place of certificate files ([`cluster`]). The port for clients uses a
-//! certificate from files ([`public`]), and a local cluster makes its own ([`development`]). Clients resume their sessions at any
-//! node ([`tickets`]). All cryptography is rustls with ring.
+//! Between nodes, the cluster token replaces certificate files ([`cluster`]). The client port uses
+//! a certificate from files ([`public`]), and a local cluster generates its own ([`development`]).
+//! Clients can resume their sessions on any node ([`tickets`]). All cryptography uses rustls with
+//! ring.
 
 pub mod cluster;
 pub mod development;
@@ -17,7 +18,8 @@ use std::sync::Arc;
 
 use roost_client::wire::crypto_provider;
 
-/// Makes [`provider`] the default of this process, for libraries that cannot be given one. Further calls change nothing.
+/// Installs [`provider`] as the process-wide default, for libraries that cannot be given one.
+/// Idempotent.
 pub fn install_provider() {
     drop(Arc::unwrap_or_clone(crypto_provider()).install_default());
 }

@@ -1,7 +1,9 @@
-//! The certificate of the public listeners, from PEM files. A node that runs takes a renewed certificate from the same files.
+//! The certificate of the public listeners, loaded from PEM files. A running node picks up a
+//! renewed certificate from the same files.
 //!
-//! The files are read again every minute, so it does not matter how they are replaced. In a Kubernetes secret they are links,
-//! and only a directory behind them changes. While the files hold no usable certificate, the old one stays in use.
+//! The files are reread every minute, so it does not matter how they are replaced. In a Kubernetes
+//! secret they are symlinks, and only a directory behind them changes. While the files contain no
+//! usable certificate, the old one stays in use.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,20 +28,20 @@ use yasna::tags::TAG_UTCTIME;
 use super::crypto_provider;
 use super::tickets::Ticketer;
 
-/// Interval between reads of the files.
+/// Interval between reloads of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
-/// Remaining validity below which a certificate causes a warning. The alert uses the same value.
+/// Remaining validity below which a certificate triggers a warning. The alert uses the same value.
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 24 * 3600);
 /// Interval at which an unchanged expiry warning is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Why a usable certificate needs to be renewed.
+/// The reason that a usable certificate needs renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExpiryWarning {
-    /// The certificate expires within 14 days, at this time.
+    /// The certificate expires at the given time, within 14 days.
     #[error("tls.certificate expires at {}; renew it", format_rfc3339_seconds(*.0))]
     Soon(SystemTime),
-    /// The certificate expired at this time.
+    /// The certificate expired at the given time.
     #[error(
         "tls.certificate expired at {}, so clients cannot connect; renew it",
         format_rfc3339_seconds(*.0)
@@ -47,30 +49,30 @@ pub enum ExpiryWarning {
     Expired(SystemTime),
 }
 
-/// Why the files hold no usable certificate.
+/// An error from loading the certificate files.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A file cannot be read, or is not PEM.
+    /// A file cannot be read or is not valid PEM.
     #[error("cannot read a {content} from {}: {source}", path.display())]
     File {
-        /// What the file should hold.
+        /// The expected content of the file.
         content: &'static str,
         /// The file.
         path: PathBuf,
-        /// The reason.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The certificate is damaged, has another key, or is of an unknown type.
+    /// The certificate is corrupt, does not match the key, or is of an unknown type.
     #[error("cannot use the certificate in {}: {source}", path.display())]
     Certificate {
-        /// The file of the certificate.
+        /// The certificate file.
         path: PathBuf,
-        /// The reason.
+        /// The underlying error.
         source: rustls::Error,
     },
 }
 
-/// A certificate that follows its files.
+/// A certificate that is reloaded when its files change.
 #[derive(Debug)]
 pub struct Certificate {
     chain_path: PathBuf,
@@ -80,11 +82,11 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Reads a certificate, followed by the intermediate certificates that clients need, and its key. Clients resume their
-    /// sessions at all nodes with these tokens.
+    /// Loads a certificate, followed by the intermediate certificates that clients need, and its
+    /// key. Clients can resume their sessions on any node that has these tokens.
     ///
     /// # Errors
-    /// When the files hold no usable certificate.
+    /// Fails if the files contain no usable certificate.
     pub async fn load(
         chain_path: PathBuf,
         key_path: PathBuf,
@@ -99,9 +101,9 @@ impl Certificate {
         }))
     }
 
-    /// Takes new certificates from the files, and sets the metric of their expiry. Never returns.
+    /// Reloads the certificate periodically and updates the expiry metric. Never returns.
     ///
-    /// Logs a warning while the certificate needs to be renewed, and passes it to `report`.
+    /// While the certificate needs renewal, logs a warning and passes it to `report`.
     pub async fn watch_files(&self, report: impl Fn(Option<String>)) {
         let mut logged: Option<(ExpiryWarning, Instant)> = None;
         loop {
@@ -132,26 +134,26 @@ impl Certificate {
         match read_certified_key(&self.chain_path, &self.key_path).await {
             Ok(new) if new.cert != self.current.read().cert => {
                 *self.current.write() = Arc::new(new);
-                tracing::info!(%path, "the certificate of the public listeners was renewed");
+                tracing::info!(%path, "reloaded the certificate of the public listeners");
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(%error, "the public listeners keep their old certificate");
+                tracing::warn!(%error, "failed to reload the certificate of the public listeners; keeping the old one");
             }
         }
     }
 
-    /// When the certificate expires. `None` if the certificate does not say it in a valid form.
+    /// Returns the certificate's expiry time, or `None` if it cannot be parsed.
     #[must_use]
     pub fn expires_at(&self) -> Option<SystemTime> {
         parse_expiry(self.current.read().cert.first()?)
     }
 
-    /// Checks that the certificate stays valid for at least 14 days after `now`.
+    /// Checks that the certificate remains valid for at least 14 days after `now`.
     ///
     /// # Errors
-    /// See [`Expiry`]. A node still starts with such a certificate, because its replicas are needed
-    /// and it picks up a renewed one without a restart.
+    /// See [`ExpiryWarning`]. A node still starts with such a certificate, because its replicas are
+    /// needed and it picks up a renewed one without a restart.
     pub fn check_expiry(&self, now: SystemTime) -> Result<(), ExpiryWarning> {
         match self.expires_at() {
             Some(at) if at < now => Err(ExpiryWarning::Expired(at)),
@@ -160,8 +162,9 @@ impl Certificate {
         }
     }
 
-    /// The settings of a listener with this certificate. `protocols` are those of ALPN (RFC 7301), the preferred one first.
-    /// They stay valid when the certificate changes. TLS 1.2 and 1.3 are accepted.
+    /// Returns a listener configuration for this certificate, which remains valid when the
+    /// certificate changes. `protocols` are the ALPN protocols (RFC 7301), in order of preference.
+    /// TLS 1.2 and 1.3 are accepted.
     #[must_use]
     pub fn server_config(self: &Arc<Self>, protocols: &[&str]) -> Arc<ServerConfig> {
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(self) as _;
@@ -186,7 +189,8 @@ impl ResolvesServerCert for Certificate {
     }
 }
 
-/// A client that accepts exactly this certificate, whatever its names, dates and issuer: a node that connects to itself.
+/// Pins exactly this certificate, regardless of its names, dates and issuer, for a node that
+/// connects to itself.
 impl ServerCertVerifier for Certificate {
     fn verify_server_cert(
         &self,
@@ -256,7 +260,7 @@ async fn read_pem<T>(
     })
 }
 
-/// The end of a certificate's validity (RFC 5280, section 4.1).
+/// Parses the end of a certificate's validity period (RFC 5280, section 4.1).
 fn parse_expiry(certificate: &[u8]) -> Option<SystemTime> {
     let fields = |sequence: &[u8]| {
         yasna::parse_der(sequence, |reader| {
@@ -264,7 +268,7 @@ fn parse_expiry(certificate: &[u8]) -> Option<SystemTime> {
         })
         .ok()
     };
-    // Version, serial number, algorithm and issuer come before the validity.
+    // The version, serial number, algorithm and issuer precede the validity.
     let signed = fields(fields(certificate)?.first()?)?;
     let not_after = fields(signed.get(4)?)?.pop()?;
     let time = yasna::parse_der(&not_after, |reader| match reader.lookahead_tag()? {
@@ -332,7 +336,8 @@ mod tests {
         assert!(connect(&server, &other, &TLS13).await.is_err());
     }
 
-    /// The files are links, as in a Kubernetes secret, where an update changes only the directory that they lead to.
+    /// The files are symlinks, as in a Kubernetes secret, where an update changes only the
+    /// directory that they point to.
     #[tokio::test]
     async fn reloads_certificate_when_files_change() {
         let dir = tempfile::tempdir().expect("a directory");
@@ -357,19 +362,19 @@ mod tests {
         assert!(connect(&server, &new, &TLS13).await.is_ok());
         assert!(connect(&server, &old, &TLS13).await.is_err());
 
-        // Another key, a file without a certificate, and no file.
+        // A mismatched key, a file without a certificate, and a missing file.
         let corruptions: [&dyn Fn() -> io::Result<()>; 3] = [
             &|| fs::write(path("new/tls.key"), &old.key),
             &|| fs::write(path("new/tls.crt"), "garbage"),
             &|| fs::remove_file(path("new/tls.crt")),
         ];
         for corrupt in corruptions {
-            corrupt().expect("damaged");
+            corrupt().expect("corrupt");
             certificate.reload().await;
             assert!(connect(&server, &new, &TLS13).await.is_ok());
             assert!(
                 load(dir.path()).await.is_err(),
-                "a node does not start with it"
+                "a node must not start with these files"
             );
         }
     }
@@ -402,7 +407,7 @@ mod tests {
         );
     }
 
-    /// Times from the year 2050 on have another encoding.
+    /// Times from the year 2050 onward use a different encoding.
     #[tokio::test]
     async fn parses_expiry_in_both_time_formats() {
         let dir = tempfile::tempdir().expect("a directory");

@@ -1,4 +1,4 @@
-//! Handshakes within a test.
+//! In-memory TLS handshakes for tests.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// A client that speaks one version of TLS.
+/// Returns a builder for a client that supports a single TLS version.
 pub(super) fn client(
     version: &'static SupportedProtocolVersion,
 ) -> ConfigBuilder<ClientConfig, WantsVerifier> {
@@ -20,7 +20,7 @@ pub(super) fn client(
         .expect("a supported version")
 }
 
-/// Connects the two, and returns the state of both ends, or the error of the end that rejects.
+/// Performs a handshake. Returns the state of both ends, or the error of the end that rejected it.
 pub(super) async fn handshake(
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
@@ -37,16 +37,17 @@ pub(super) async fn handshake(
     }
 }
 
-/// The end that rejects has the cause. The other end has only the alert that it received, or no error yet.
+/// Returns the error of the rejecting end. The other end has only the alert that it received, or no
+/// error yet.
 fn root_cause(client: Option<io::Error>, server: Option<io::Error>) -> Error {
     let errors = [client, server].into_iter().flatten();
     let mut errors = errors.filter_map(|error| error.downcast::<Error>().ok());
     errors
         .find(|error| !matches!(error, Error::AlertReceived(_)))
-        .expect("one end has rejected")
+        .expect("one end rejected the handshake")
 }
 
-/// A self-signed certificate and its key.
+/// Generates a self-signed certificate and its key.
 pub(super) fn self_signed(name: String) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
     let CertifiedKey { cert, signing_key } =
         rcgen::generate_simple_self_signed([name]).expect("a valid name");

@@ -1,4 +1,4 @@
-//! The client library against a public listener: which certificates it accepts.
+//! Tests of which certificates the client library accepts from a public listener.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -21,10 +21,10 @@ use super::development::{SelfSigned, pem};
 use super::public::Certificate;
 use super::testing::handshake;
 
-/// Time-out for an answer.
+/// Timeout for a response.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A certificate authority.
+/// Generates a certificate authority.
 fn authority() -> CertifiedIssuer<'static, KeyPair> {
     let mut parameters = CertificateParams::default();
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -32,7 +32,7 @@ fn authority() -> CertifiedIssuer<'static, KeyPair> {
     CertifiedIssuer::self_signed(parameters, key).expect("signed")
 }
 
-/// A certificate of this authority for this name that is valid to the end of this year.
+/// Issues a certificate for `name` that is valid until the end of `last_year`.
 fn certificate(
     issuer: &CertifiedIssuer<'static, KeyPair>,
     name: &str,
@@ -48,7 +48,7 @@ fn certificate(
     }
 }
 
-/// Serves gRPC with this certificate, but none of Roost's services.
+/// Serves gRPC with the given certificate, but none of Roost's services.
 async fn serve(dir: &Path, files: &SelfSigned) -> SocketAddr {
     let (chain, key) = (dir.join("tls.crt"), dir.join("tls.key"));
     fs::write(&chain, &files.certificate).expect("written");
@@ -66,7 +66,7 @@ async fn serve(dir: &Path, files: &SelfSigned) -> SocketAddr {
     address
 }
 
-/// Why a client that trusts `ca` has no session.
+/// Returns the reason that a client that trusts `ca` fails to open a session.
 async fn disconnect_reason(dir: &Path, served: &SelfSigned, ca: &str) -> String {
     let address = serve(dir, served).await;
     let file = dir.join("ca.pem");
@@ -80,7 +80,7 @@ async fn disconnect_reason(dir: &Path, served: &SelfSigned, ca: &str) -> String 
     let options = Options::new(vec![format!("https://{address}")], credentials).ca_file(file);
     let client = Client::connect(options).expect("valid options");
     let state = tokio::time::timeout(TIMEOUT, client.wait_for_problem()).await;
-    match state.expect("an answer") {
+    match state.expect("a response") {
         Some(ConnectionState::Disconnected(reason)) => reason,
         other => panic!("{other:?}"),
     }
@@ -95,14 +95,14 @@ async fn client_verifies_certificate() {
     let expired = certificate(&authority, "127.0.0.1", 2020);
     let wrong_name = certificate(&authority, "roost.example", 4000);
     let development = SelfSigned::generate().expect("made");
-    // The connection is accepted, but the server has no service for clients.
+    // The TLS connection succeeds, but the server has no client service.
     let accepted = "does not serve this call";
     for (served, ca, expected) in [
         (&valid, ca, accepted),
         (&development, ca, "UnknownIssuer"),
         (&expired, ca, "expired"),
         (&wrong_name, ca, "not valid for name"),
-        // The server's own certificate is in the file.
+        // The CA file contains the server's own certificate.
         (&development, &development.certificate, accepted),
         (&wrong_name, &wrong_name.certificate, accepted),
         (&wrong_name, &development.certificate, "UnknownIssuer"),
@@ -125,8 +125,8 @@ async fn rejects_ca_file_without_certificates() {
     }
 }
 
-/// Goal: a phone needs one round trip, and no slow arithmetic. Method: a client like those of browsers and phones, which can P-384, but
-/// begins with X25519.
+/// A phone needs only one round trip and no expensive curve. Like browsers and phones, the test
+/// client supports P-384 but offers X25519 first.
 #[tokio::test]
 async fn handshake_takes_one_round_trip() {
     let dir = tempfile::tempdir().expect("a directory");

@@ -1,11 +1,12 @@
-//! Tickets with which clients resume TLS sessions (RFC 8446, section 2.2). A client that connects again shows its last ticket, and
-//! neither side needs the certificate. Any node of the cluster can open the ticket, because the keys follow from the token.
+//! TLS session resumption tickets (RFC 8446, section 2.2). A reconnecting client presents its last
+//! ticket, and neither side needs the certificate. Any node in the cluster can decrypt the ticket,
+//! because the keys are derived from the token.
 //!
-//! A ticket is good on the day of its issue and on the next one (UTC). A node whose clock is behind also opens those of tomorrow.
-//! Each ticket has a key of its own, so none is used for two of them.
+//! A ticket is valid on the day of issue and the following day (UTC). A node whose clock is behind
+//! also accepts tomorrow's tickets. Each ticket has its own key, so no key is used twice.
 //!
-//! There are tickets for TLS 1.3 only. A resumed connection still exchanges new keys there, so a token that becomes known later
-//! opens no recorded connection. In TLS 1.2 it would.
+//! Tickets are issued only for TLS 1.3, where a resumed connection still exchanges fresh keys, so a
+//! token that leaks later cannot decrypt recorded connections. With TLS 1.2, it could.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -18,17 +19,19 @@ use rustls::server::ProducesTickets;
 use super::cluster::root_secret;
 
 const DAY_SECONDS: u32 = 86_400;
-/// Purpose of the key derivation (RFC 5869).
+/// Purpose for key derivation (RFC 5869).
 const PURPOSE: &[u8] = b"session ticket";
-/// What a ticket begins with: the day since 1970, and random bytes. Its key follows from them.
+/// Size of the ticket header: the day since 1970, and random bytes. The ticket's key is derived
+/// from it.
 const HEADER_BYTES: usize = 4 + 16;
 
-/// Makes and opens the tickets of a cluster.
+/// Issues and decrypts a cluster's session tickets.
 #[derive(Debug)]
 pub(super) struct Ticketer(Vec<Prk>);
 
 impl Ticketer {
-    /// The first token makes tickets, and those of all are opened. Without any token no other node opens them.
+    /// Tickets are issued with the first token and accepted for any of them. If there are no
+    /// tokens, no other node accepts them.
     pub(super) fn new(tokens: &[Token]) -> Self {
         let secrets = tokens.iter().map(root_secret);
         Self(match tokens {
@@ -88,19 +91,20 @@ fn today() -> Option<u32> {
     u32::try_from(now.as_secs() / u64::from(DAY_SECONDS)).ok()
 }
 
-/// The key of the ticket that begins with `head`.
+/// Derives the key of the ticket that starts with `header`.
 fn ticket_key(secret: &Prk, header: &[u8]) -> Option<LessSafeKey> {
     let info = [PURPOSE, header];
     let key = secret.expand(&info, &AES_256_GCM).ok()?;
     Some(LessSafeKey::new(UnboundKey::from(key)))
 }
 
-/// The same for all tickets, because no two have the same key.
+/// The nonce is the same for all tickets, because no two share a key.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// The version of TLS of a session as rustls encodes it, behind the server's name if the client gave one.
+/// Extracts the TLS version from a session as encoded by rustls, where it follows the server name
+/// if the client sent one.
 fn session_version(session: &[u8]) -> Option<ProtocolVersion> {
     let rest = match session {
         [0, rest @ ..] => rest,
@@ -126,7 +130,7 @@ mod tests {
     use super::super::testing::client;
     use super::*;
 
-    /// A session of TLS 1.3 without a name, as far as tickets look into it.
+    /// A TLS 1.3 session without a server name, truncated to the part that tickets inspect.
     const SESSION: [u8; 4] = [0, 3, 4, 7];
 
     fn tickets<const N: usize>(tokens: [&str; N]) -> Ticketer {
@@ -158,7 +162,7 @@ mod tests {
         assert_eq!(tickets([]).open(100, &ticket), None);
         assert!(
             tickets(["b", "a"]).open(100, &ticket).is_some(),
-            "the token is being changed"
+            "the token is being rotated"
         );
         for length in 0..ticket.len() {
             assert_eq!(tickets(["a"]).open(100, &ticket[..length]), None);
@@ -170,7 +174,7 @@ mod tests {
         }
     }
 
-    /// A node's listener, with this certificate.
+    /// Creates a node's listener configuration with the given certificate.
     async fn node(files: &SelfSigned, tokens: &[Token]) -> (Arc<Certificate>, Arc<ServerConfig>) {
         let dir = tempfile::tempdir().expect("a directory");
         let (chain, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
@@ -181,7 +185,7 @@ mod tests {
         (certificate, config)
     }
 
-    /// Connects, and reads a byte: the ticket comes before it.
+    /// Connects and reads one byte, which the ticket precedes.
     async fn connect(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> HandshakeKind {
         let (client_io, server_io) = tokio::io::duplex(1 << 16);
         let name = ServerName::try_from("roost.example").expect("a name");
@@ -206,7 +210,7 @@ mod tests {
         kind
     }
 
-    /// After an update all clients connect again, most of them to other nodes than before.
+    /// After a rolling update, all clients reconnect, most of them to a different node.
     #[tokio::test]
     async fn client_resumes_session_on_another_node() {
         let files = SelfSigned::generate().expect("made");

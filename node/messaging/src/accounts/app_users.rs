@@ -1,4 +1,5 @@
-//! The users of an app: they log in with tokens that the app's backend signs, and its services make and suspend them.
+//! App users, who log in with tokens signed by the app's backend, and whom its service accounts
+//! create and suspend.
 
 use std::time::Duration;
 
@@ -17,18 +18,20 @@ use super::contacts::NAME_BYTES_MAX;
 use super::{Accounts, Identity, invalid};
 use crate::limiter::Caller;
 
-/// How long a key that the app has withdrawn is still accepted.
+/// Maximum time for which a key that the app has revoked is still accepted.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// How long before the beginning of its life a token is accepted, because the backend's clock may be ahead.
+/// Time before the start of its validity at which a token is already accepted, because the
+/// backend's clock may be ahead.
 const CLOCK_LEEWAY_MS: u64 = 60 * 1000;
 
 impl Accounts {
-    /// Adds a device for the user that a token names, and creates the account at its first login.
+    /// Adds a device for the token's subject, and creates the account on first login.
     ///
     /// # Errors
-    /// `SIGN_UP_DISABLED` without `app.jwks`; `UNAUTHENTICATED` for a token that is expired, foreign or unsigned; `FORBIDDEN` for one that has
-    /// added another device; `INVALID`, `SUSPENDED`, `ALREADY_EXISTS` for the device's name, `TOO_MANY_REQUESTS`, `UNAVAILABLE`.
+    /// `SIGN_UP_DISABLED` if `app.jwks` is not set; `UNAUTHENTICATED` if the token is expired,
+    /// foreign or unsigned; `FORBIDDEN` if it has already added another device; `ALREADY_EXISTS` if
+    /// the device name is taken; `INVALID`, `SUSPENDED`, `TOO_MANY_REQUESTS`, `UNAVAILABLE`.
     pub async fn token_login(
         &self,
         request: TokenLoginRequest,
@@ -58,11 +61,11 @@ impl Accounts {
         })
     }
 
-    /// Creates the account of one of the app's users, so that messages wait there for the first login. An empty `name`, and no word about
-    /// a suspension, leave these as they are.
+    /// Creates an app user's account, so that messages can queue before the first login. An empty
+    /// `name`, or `None` for `suspended`, leaves that value unchanged.
     ///
     /// # Errors
-    /// Rejections of the shard.
+    /// Fails if the shard rejects the command.
     pub async fn put_app_user(
         &self,
         user: &UserId,
@@ -85,7 +88,7 @@ impl Accounts {
         self.propose(Caller::Trusted, user, suspend).await
     }
 
-    /// A user for whom the cluster itself acts.
+    /// Returns the identity of a user on whose behalf the cluster itself acts.
     pub(super) fn deviceless_identity(&self, user: UserId) -> Identity {
         Identity {
             shard: self.router.shard_of(&user),
@@ -98,7 +101,8 @@ impl Accounts {
     async fn verify_token(&self, token: &str) -> Result<Claims, Error> {
         let app = &self.router.context.config.app;
         if app.jwks.is_empty() {
-            let reason = "this server has no login by token; its administrator sets app.jwks";
+            let reason =
+                "token login is disabled on this server; an administrator must set app.jwks";
             return Err(client_errors::permanent(Code::SignUpDisabled, reason));
         }
         let check = async |age_max| {
@@ -107,13 +111,13 @@ impl Accounts {
             (claims, key_set.has_failed)
         };
         let result = match check(KEYS_AGE_MAX).await {
-            // The app may have a new key.
+            // The app may have rotated its keys.
             (Err(jwt::Error::Signature), _) => check(Duration::ZERO).await,
             result => result,
         };
         match result {
             (Err(jwt::Error::Signature), true) => {
-                let reason = "this node cannot read the keys of the app; its log says why";
+                let reason = "this node failed to load the app's keys; see its log";
                 Err(client_errors::retryable(Code::Unavailable, reason, 0))
             }
             (claims, _) => claims.map_err(|error| unauthenticated(&error.to_string())),
@@ -121,8 +125,8 @@ impl Accounts {
     }
 }
 
-/// Returns until when a token may add a device: 10 minutes after it was issued, at the latest. The
-/// shard checks this again by its own time, and remembers the token for that long.
+/// Returns the deadline by which a token may add a device: at most 10 minutes after it was issued.
+/// The shard checks this again against its own time, and retains the token until then.
 fn login_deadline(claims: &Claims, now_ms: u64) -> Result<u64, Error> {
     let issued_ms = claims.issued_ms;
     if claims.not_before_ms.max(issued_ms.unwrap_or(0)) > now_ms + CLOCK_LEEWAY_MS {
@@ -138,7 +142,8 @@ fn login_deadline(claims: &Claims, now_ms: u64) -> Result<u64, Error> {
     Ok(deadline_ms)
 }
 
-/// A name of the app as profiles can have it. A name that is too long is cut, because it must not keep its user out.
+/// Makes a name from the app valid for a profile. An overlong name is truncated, because it must
+/// not lock its user out.
 fn sanitize_name(name: &str) -> String {
     let mut name = sanitize_display_name(name).replace(char::is_control, " ");
     name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
@@ -169,10 +174,19 @@ mod tests {
             login_deadline(&claims, 10_000 * 1000).is_ok()
         };
         assert!(is_valid(Some(9_500), 9_500, 10_100));
-        assert!(is_valid(Some(10_030), 10_030, 10_630), "a clock is ahead");
-        assert!(!is_valid(Some(9_400), 0, 10_000), "it has expired");
-        assert!(!is_valid(Some(7_000), 0, 10_100), "the end of a long life");
-        assert!(is_valid(Some(9_401), 0, 99_000), "a long life has begun");
+        assert!(
+            is_valid(Some(10_030), 10_030, 10_630),
+            "the issuer's clock is ahead"
+        );
+        assert!(!is_valid(Some(9_400), 0, 10_000), "the token has expired");
+        assert!(
+            !is_valid(Some(7_000), 0, 10_100),
+            "long-lived token issued long ago"
+        );
+        assert!(
+            is_valid(Some(9_401), 0, 99_000),
+            "long-lived token issued recently"
+        );
         assert!(!is_valid(Some(9_400), 0, 99_000));
         assert!(!is_valid(Some(10_100), 0, 99_000), "issued in the future");
         assert!(!is_valid(None, 0, 11_000));

@@ -1,4 +1,4 @@
-//! What a device may read and change about its user's contacts, and what people see of each other.
+//! Contact lists, contact discovery and profiles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,34 +19,36 @@ use super::pubsub::PROFILE_TOPIC;
 use super::{Accounts, Identity, invalid, phone, unexpected_response};
 use crate::limiter::AdmittedQuery;
 
-/// Phone numbers that are looked up in one call.
+/// Maximum number of phone numbers looked up per call.
 const PHONES_MAX: usize = 1000;
-/// Shards that are asked for them at the same time.
+/// Number of shards queried concurrently for phone numbers.
 const LOOKUP_CONCURRENCY: usize = 64;
-/// Profiles that are read in one call.
+/// Maximum number of profiles read per call.
 const PROFILES_MAX: usize = 100;
-/// Profiles that are asked for at the same time.
+/// Number of profiles queried concurrently.
 const PROFILE_CONCURRENCY: usize = 25;
-/// How long a call for several profiles waits for one of them.
+/// Timeout for each profile in a call for several.
 const PROFILE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bytes of pictures after which an answer takes no further profile. gRPC clients reject more than 4 MiB by default.
+/// Total avatar bytes after which no further profile is added to a response. By default, gRPC
+/// clients reject responses over 4 MiB.
 const RESPONSE_AVATAR_BYTES_MAX: usize = 2 << 20;
-/// Bytes of a person's name.
+/// Maximum length of a user's name, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 128;
-/// Groups that one contact is in.
+/// Maximum number of groups per contact.
 const GROUPS_MAX: usize = 8;
-/// Bytes of a group's name.
+/// Maximum length of a contact group's name, in bytes.
 const GROUP_NAME_BYTES_MAX: usize = 64;
-/// Bytes of a picture.
+/// Maximum size of an avatar, in bytes.
 const AVATAR_BYTES_MAX: usize = 64 * 1024;
-/// Bytes of a picture's type.
+/// Maximum length of an avatar's media type, in bytes.
 const AVATAR_TYPE_BYTES_MAX: usize = 64;
 
 impl Accounts {
-    /// The contact list of the account, and the open questions of people who are not in it.
+    /// Returns the account's contact list, and pending subscription requests from users who are not
+    /// in it.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the shard does not answer.
+    /// `UNAVAILABLE` if the shard does not respond.
     pub async fn list_contacts(&self, identity: &Identity) -> Result<ContactList, Error> {
         let request = shard_request::Request::ReadContacts(ReadContacts {
             user: identity.user.to_string(),
@@ -63,10 +65,10 @@ impl Accounts {
         }
     }
 
-    /// Adds a person to the contact list, changes the entry, or removes it.
+    /// Adds, updates or removes an entry in the contact list.
     ///
     /// # Errors
-    /// `INVALID`, `QUEUE_FULL` if the list is full, and rejections of the shard.
+    /// `INVALID`, `QUEUE_FULL` if the list is full, or a rejection by the shard.
     pub async fn set_contact(
         &self,
         identity: &Identity,
@@ -83,7 +85,7 @@ impl Accounts {
         };
         check_length("a contact's name", &request.name, NAME_BYTES_MAX)?;
         if request.groups.len() > GROUPS_MAX {
-            return Err(invalid("a contact is in at most 8 groups"));
+            return Err(invalid("a contact can be in at most 8 groups"));
         }
         for group in &request.groups {
             check_length("a group's name", group, GROUP_NAME_BYTES_MAX)?;
@@ -100,10 +102,10 @@ impl Accounts {
         self.propose_as(identity, command).await
     }
 
-    /// Agrees with a person on who sees when the other one is online.
+    /// Changes the presence subscription between the caller and another user.
     ///
     /// # Errors
-    /// `INVALID`, `QUEUE_FULL` if the contact list is full, and rejections of the shard.
+    /// `INVALID`, `QUEUE_FULL` if the contact list is full, or a rejection by the shard.
     pub async fn subscribe(
         &self,
         identity: &Identity,
@@ -111,7 +113,7 @@ impl Accounts {
     ) -> Result<(), Error> {
         let peer = UserId::parse(&request.user).map_err(invalid)?;
         if request.action() == Subscription::Unspecified {
-            return Err(invalid("the request names no step"));
+            return Err(invalid("the request specifies no action"));
         }
         let command = command::Command::Subscribe(Subscribe {
             user: identity.user.to_string(),
@@ -122,17 +124,20 @@ impl Accounts {
         self.propose_as(identity, command).await
     }
 
-    /// Which of these phone numbers have an account. Invalid numbers have none.
+    /// Returns the phone numbers that have an account. Invalid numbers are ignored.
     ///
     /// # Errors
-    /// `INVALID` for too many numbers or an unknown country; `TOO_MANY_REQUESTS` after too many in the last hours; `UNAVAILABLE` if a shard does not answer.
+    /// `INVALID` for too many numbers or an unknown country; `TOO_MANY_REQUESTS` after too many
+    /// lookups in recent hours; `UNAVAILABLE` if a shard does not respond.
     pub async fn find_contacts(
         &self,
         identity: &Identity,
         request: FindContactsRequest,
     ) -> Result<FoundContacts, Error> {
         if request.phones.len() > PHONES_MAX {
-            return Err(invalid("at most 1,000 phone numbers are looked up at once"));
+            return Err(invalid(
+                "at most 1,000 phone numbers can be looked up at once",
+            ));
         }
         let country =
             phone::parse_country(&request.country)?.or_else(|| phone::country_of(&identity.user));
@@ -176,28 +181,32 @@ impl Accounts {
         })
     }
 
-    /// What a user shows to the caller. Empty for somebody who shows nothing, or has no account.
+    /// Returns a user's profile as visible to the caller. Empty if the user shares nothing or has
+    /// no account.
     ///
     /// # Errors
-    /// `INVALID`; `TOO_MANY_REQUESTS` after too many profiles; `UNAVAILABLE` if the user's shard does not answer.
+    /// `INVALID`; `TOO_MANY_REQUESTS` after too many profile reads; `UNAVAILABLE` if the user's
+    /// shard does not respond.
     pub async fn get_profile(&self, identity: &Identity, user: &str) -> Result<Profile, Error> {
         let user = UserId::parse(user).map_err(invalid)?;
         let query = profile_query(identity, &user);
         extract_profile(self.query(identity.caller(), &user, query).await?)
     }
 
-    /// The profiles of several users. A user whose shard does not answer within [`PROFILES_WITHIN`] is left out, so that one shard holds
-    /// up no other. So are the rest when the answer has [`PICTURES_BYTES_MAX`], and strangers while the caller's lookup budget is spent.
+    /// Returns the profiles of several users. A user whose shard does not respond within
+    /// [`PROFILE_TIMEOUT`] is omitted, so that one shard does not delay the others. Also omitted
+    /// are the remaining users once the response reaches [`RESPONSE_AVATAR_BYTES_MAX`], and
+    /// strangers while the caller's lookup budget is exhausted.
     ///
     /// # Errors
-    /// `INVALID`; `TOO_MANY_REQUESTS` after too many profiles.
+    /// `INVALID`; `TOO_MANY_REQUESTS` after too many profile reads.
     pub async fn get_profiles(
         &self,
         identity: &Identity,
         users: &[String],
     ) -> Result<Profiles, Error> {
         if users.len() > PROFILES_MAX {
-            return Err(invalid("at most 100 profiles are read at once"));
+            return Err(invalid("at most 100 profiles can be read at once"));
         }
         let users = users.iter().map(|user| UserId::parse(user));
         let users: Vec<UserId> = users.collect::<Result<_, _>>().map_err(invalid)?;
@@ -228,10 +237,10 @@ impl Accounts {
         }
     }
 
-    /// Sets what other people see of the user.
+    /// Sets the user's profile and notifies their contacts.
     ///
     /// # Errors
-    /// `INVALID` if something is too long, and rejections of the shard.
+    /// `INVALID` if a field is too long, or a rejection by the shard.
     pub async fn set_profile(&self, identity: &Identity, profile: Profile) -> Result<(), Error> {
         self.store_profile(identity, profile).await?;
         let event = PubsubEvent {
@@ -242,7 +251,8 @@ impl Accounts {
         Ok(())
     }
 
-    /// As [`Accounts::set_profile`], but contacts are not told, because another change follows.
+    /// Like [`Accounts::set_profile`], but does not notify contacts, because another change
+    /// follows.
     pub async fn store_profile(&self, identity: &Identity, profile: Profile) -> Result<(), Error> {
         let profile = Profile {
             name: sanitize_display_name(&profile.name),
@@ -277,13 +287,13 @@ fn extract_profile(response: shard_response::Response) -> Result<Profile, Error>
     }
 }
 
-/// Rejects a picture, or the name of its type, that is too long.
+/// Rejects an avatar or media type that is too long.
 pub(super) fn check_avatar(avatar: &[u8], media_type: &str) -> Result<(), Error> {
-    check_length("a picture's type", media_type, AVATAR_TYPE_BYTES_MAX)?;
+    check_length("an avatar's type", media_type, AVATAR_TYPE_BYTES_MAX)?;
     if avatar.len() <= AVATAR_BYTES_MAX {
         Ok(())
     } else {
-        Err(invalid("a picture has at most 64 KiB"))
+        Err(invalid("an avatar must be at most 64 KiB"))
     }
 }
 
@@ -292,7 +302,7 @@ fn check_length(field: &str, text: &str, bytes_max: usize) -> Result<(), Error> 
         Ok(())
     } else {
         Err(invalid(format!(
-            "{field} has at most {bytes_max} bytes, and no line breaks"
+            "{field} must be at most {bytes_max} bytes and contain no line breaks"
         )))
     }
 }

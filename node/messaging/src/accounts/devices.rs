@@ -1,4 +1,4 @@
-//! What a device may read and change about its account. The caller has logged in.
+//! Account and device management for a logged-in device.
 
 use std::ops::RangeInclusive;
 
@@ -22,18 +22,18 @@ use super::{Accounts, Identity, ephemeral, invalid, random_code, unexpected_resp
 use crate::limiter::Caller;
 use crate::push;
 
-/// 60 random bits: a new device has only minutes to enter the code.
+/// 60 random bits, which is enough because a new device has only minutes to enter the code.
 const LINK_CODE_CHARS: usize = 12;
-/// At least 128 random bits, so that nobody can guess the password from its hash.
+/// At least 128 random bits, so that the password cannot be brute-forced from its hash.
 const PASSWORD_CHARS: usize = 26;
-/// Length of a registration lock, in characters.
+/// Allowed length of a registration lock, in characters.
 const LOCK_CHARS: RangeInclusive<usize> = 6..=64;
 
 impl Accounts {
-    /// Draws a code with which a new device can join the account. An earlier code is no longer valid.
+    /// Generates a code with which a new device can join the account. Invalidates any earlier code.
     ///
     /// # Errors
-    /// Rejections of the shard.
+    /// Fails if the shard rejects the command.
     pub async fn create_link_code(&self, identity: &Identity) -> Result<LinkCode, Error> {
         let code = random_code(LINK_CODE_CHARS);
         let hash = self.secret().code_hash(identity.user.as_str(), &code);
@@ -49,10 +49,12 @@ impl Accounts {
         })
     }
 
-    /// Adds a device that logs in with a password, and returns the password. Only its hash is kept.
+    /// Adds a device that logs in with a password, and returns the password. Only its hash is
+    /// stored.
     ///
     /// # Errors
-    /// `INVALID`, `ALREADY_EXISTS`, `TOO_MANY_DEVICES`.
+    /// `INVALID` for a bad device name, `ALREADY_EXISTS` if the name is taken, or
+    /// `TOO_MANY_DEVICES`.
     pub async fn add_password_device(
         &self,
         identity: &Identity,
@@ -79,10 +81,10 @@ impl Accounts {
         })
     }
 
-    /// The devices of the account.
+    /// Lists the account's devices.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the shard does not answer.
+    /// `UNAVAILABLE` if the shard does not respond.
     pub async fn list_devices(&self, identity: &Identity) -> Result<DeviceList, Error> {
         let account = self.own_account(identity).await?;
         let devices = account.devices.into_iter().map(|device| AccountDevice {
@@ -98,10 +100,11 @@ impl Accounts {
         })
     }
 
-    /// Renames a device of the account.
+    /// Renames one of the account's devices.
     ///
     /// # Errors
-    /// `INVALID`, `NOT_FOUND`, `ALREADY_EXISTS`.
+    /// `INVALID` for a bad name, `NOT_FOUND` if the device does not exist, or `ALREADY_EXISTS` if
+    /// the new name is taken.
     pub async fn rename_device(
         &self,
         identity: &Identity,
@@ -117,10 +120,11 @@ impl Accounts {
         self.propose_as(identity, command).await
     }
 
-    /// Lets a push service wake the calling device when a message waits for it, or ends that.
+    /// Sets or clears the push service that wakes the calling device when a message is queued for
+    /// it.
     ///
     /// # Errors
-    /// `INVALID` if this node does not call the service, or the token cannot be one.
+    /// `INVALID` if this node does not use the service, or the token is malformed.
     pub async fn set_push_target(
         &self,
         identity: &Identity,
@@ -137,10 +141,10 @@ impl Accounts {
         self.propose_as(identity, command).await
     }
 
-    /// Removes a device of the account. Succeeds if it does not exist.
+    /// Removes one of the account's devices. Succeeds if it does not exist.
     ///
     /// # Errors
-    /// Rejections of the shard.
+    /// Fails if the shard rejects the command.
     pub async fn remove_device(
         &self,
         identity: &Identity,
@@ -154,10 +158,10 @@ impl Accounts {
         self.propose_as(identity, command).await
     }
 
-    /// Blocks another user, who then sees this user offline, or ends the block.
+    /// Blocks or unblocks another user. A blocked user sees this user as offline.
     ///
     /// # Errors
-    /// `INVALID`, and rejections of the shard.
+    /// `INVALID`, or a rejection by the shard.
     pub async fn set_blocked(
         &self,
         identity: &Identity,
@@ -179,16 +183,17 @@ impl Accounts {
         Ok(())
     }
 
-    /// The users that the account has blocked.
+    /// Lists the users that the account has blocked.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the shard does not answer.
+    /// `UNAVAILABLE` if the shard does not respond.
     pub async fn list_blocked(&self, identity: &Identity) -> Result<BlockedList, Error> {
         let users = self.own_account(identity).await?.blocked;
         Ok(BlockedList { users })
     }
 
-    /// Sets or removes the code that a registration of the phone number needs besides the PIN.
+    /// Sets or removes the code that is required, in addition to the PIN, to register the phone
+    /// number.
     ///
     /// # Errors
     /// `INVALID`; `LOCKED` if the current code is missing or wrong.
@@ -199,7 +204,9 @@ impl Accounts {
     ) -> Result<(), Error> {
         let length = request.lock.chars().count();
         if length != 0 && !LOCK_CHARS.contains(&length) {
-            return Err(invalid("a registration lock has 6 to 64 characters"));
+            return Err(invalid(
+                "a registration lock must be 6 to 64 characters long",
+            ));
         }
         let command = command::Command::SetLock(SetLock {
             user: identity.user.to_string(),
@@ -213,14 +220,15 @@ impl Accounts {
     /// Erases the account.
     ///
     /// # Errors
-    /// `INVALID` if the request names another user; `LOCKED` if the code of the registration lock is missing or wrong.
+    /// `INVALID` if the request specifies another user; `LOCKED` if the registration lock code is
+    /// missing or wrong.
     pub async fn delete_account(
         &self,
         identity: &Identity,
         request: DeleteAccountRequest,
     ) -> Result<(), Error> {
         if request.user != identity.user.as_str() {
-            return Err(invalid("the request names another user than the caller"));
+            return Err(invalid("the user in the request is not the caller"));
         }
         let command = command::Command::RemoveAccount(RemoveAccount {
             current_hash: self.code_hash(identity, &request.lock),
@@ -230,7 +238,7 @@ impl Accounts {
         self.propose_as(identity, command).await
     }
 
-    /// The hash of a code that a person has entered; empty for none.
+    /// Hashes a code that the user entered. Returns an empty hash for an empty code.
     fn code_hash(&self, identity: &Identity, code: &str) -> bytes::Bytes {
         match code {
             "" => bytes::Bytes::new(),
@@ -244,12 +252,11 @@ impl Accounts {
     async fn own_account(&self, identity: &Identity) -> Result<AccountState, Error> {
         let account = self.account(identity.caller(), &identity.user).await?;
         let account = Some(account).filter(|it| it.exists);
-        account.ok_or_else(|| {
-            client_errors::permanent(Code::NotFound, "the account was removed a moment ago")
-        })
+        account
+            .ok_or_else(|| client_errors::permanent(Code::NotFound, "the account was just removed"))
     }
 
-    /// An account as its shard has it. Empty if there is none.
+    /// Reads an account from its shard. Empty if it does not exist.
     pub(super) async fn account(
         &self,
         caller: Caller,

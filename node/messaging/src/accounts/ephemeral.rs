@@ -1,6 +1,7 @@
-//! Signals to other people: what may be lost, such as that somebody is online, or has published something.
+//! Best-effort events for other users, such as presence and pubsub notifications.
 //!
-//! A signal goes to the leader of the recipient's shard, which knows the recipient's sessions and whom the recipient wants to hear.
+//! An event is sent to the leader of the recipient's shard, which knows the recipient's sessions
+//! and whose events the recipient accepts.
 
 use std::time::Duration;
 
@@ -16,23 +17,23 @@ use roost_proto::v1::{Contact, EphemeralEvent, Presence, ephemeral_event};
 
 use super::Identity;
 
-/// People who are told at the same time.
+/// Number of recipients notified concurrently.
 const FAN_OUT_CONCURRENCY: usize = 16;
 
-/// Time limit for passing on one signal.
+/// Timeout for forwarding one event.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whom a user's presence and news concern.
+/// The recipients of a user's presence and pubsub events.
 pub(crate) struct Audience {
     contacts: Vec<Contact>,
     blocked: Vec<String>,
     has_other_devices: bool,
-    /// The device has a session that receives its queue.
+    /// Whether the device has a session that receives its queue.
     pub(crate) is_attached: bool,
 }
 
 impl Audience {
-    /// `None` if the user's shard does not answer.
+    /// Loads the audience. Returns `None` if the user's shard does not respond.
     pub(crate) async fn load(router: &Router, identity: &Identity) -> Option<Self> {
         let timeout = router.context.request_timeout;
         let query = |request| router.request(identity.shard, request, timeout);
@@ -57,7 +58,7 @@ impl Audience {
         }
     }
 
-    /// Only the user's own devices.
+    /// Restricts the audience to the user's own devices.
     pub(crate) fn own_devices_only(self) -> Self {
         Self {
             contacts: Vec::new(),
@@ -65,8 +66,9 @@ impl Audience {
         }
     }
 
-    /// Tells every contact that may see when the user is online, and the user's other devices. With `asks`, they answer with their
-    /// own presence. Blocked contacts see the user offline, and get no news. Returns the number and size of the signals.
+    /// Sends the event to every contact who may see the user's presence, and to the user's other
+    /// devices. If `wants_presence` is set, they respond with their own presence. Blocked contacts
+    /// see the user as offline and get no pubsub events. Returns the number and size of the events.
     pub(crate) async fn broadcast(
         self,
         router: &Router,
@@ -74,7 +76,7 @@ impl Audience {
         event: &ephemeral_event::Event,
         wants_presence: bool,
     ) -> FanOut {
-        // The device itself also hears of what it has published.
+        // The publishing device also receives its own pubsub events.
         let is_presence = matches!(event, ephemeral_event::Event::Presence(_));
         let own = (
             identity.user.to_string(),
@@ -116,7 +118,7 @@ impl Audience {
     }
 }
 
-/// Tells `to` that these devices of the user are offline.
+/// Notifies `to` that the given devices of the user are offline.
 pub(super) async fn appear_offline(
     router: &Router,
     identity: &Identity,
@@ -138,7 +140,8 @@ pub(super) async fn appear_offline(
     futures::future::join_all(devices.into_iter().map(offline)).await;
 }
 
-/// A signal of this device. With `asks`, the recipient answers with the own presence.
+/// Builds an ephemeral event from this device. If `wants_presence` is set, the recipient responds
+/// with their own presence.
 pub fn request(
     identity: &Identity,
     to: String,
@@ -156,7 +159,7 @@ pub fn request(
     }
 }
 
-/// Sends a signal. Returns how many devices it was passed to.
+/// Sends an ephemeral event. Returns the number of devices it was delivered to.
 pub async fn send(router: &Router, ephemeral: EphemeralRequest) -> u32 {
     let to = ephemeral
         .event
@@ -173,7 +176,7 @@ pub async fn send(router: &Router, ephemeral: EphemeralRequest) -> u32 {
         Ok(shard_response::Response::Ephemeral(response)) => response.devices,
         Ok(_) => 0,
         Err(error) => {
-            tracing::debug!(%error, "a signal is lost");
+            tracing::debug!(%error, "dropped an ephemeral event");
             0
         }
     }

@@ -1,4 +1,4 @@
-//! Groups: what a user may read and change about them. Messages to a group take the way of all messages.
+//! Group queries and management. Group messages follow the same path as all other messages.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -20,20 +20,20 @@ use super::contacts::check_avatar;
 use super::{Accounts, Identity, invalid, random_code, unexpected_response};
 use crate::limiter::Caller;
 
-/// Letters of the code with which people join a group, 5 bits each.
+/// Length of a group invite code, at 5 bits per character.
 const INVITE_CODE_CHARS: usize = 26;
 
-/// Bytes of a group's name.
+/// Maximum length of a group name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Pauses between the checks whether the shards of new members have responded: 5 s in all.
+/// Delays between polls for the responses of new members' shards: 5 s in total.
 const JOIN_POLL_DELAYS_MS: [u64; 8] = [20, 40, 80, 160, 300, 700, 1_200, 2_500];
 
 impl Accounts {
-    /// Creates a group, or finds the one that an earlier attempt has created.
+    /// Creates a group, or returns the one that an earlier attempt created.
     ///
     /// # Errors
-    /// `INVALID`, also for too many members, `ALREADY_EXISTS`, and rejections of the shard.
+    /// `INVALID` (also for too many members), `ALREADY_EXISTS`, or a rejection by the shard.
     pub async fn create_group(
         &self,
         actor: &Identity,
@@ -54,17 +54,19 @@ impl Accounts {
             .await?;
         let created = self.group(actor, &request.group).await;
         created.map_err(|error| match error.code() {
-            Code::NotFound => {
-                client_errors::permanent(Code::AlreadyExists, "another group has this address")
-            }
+            Code::NotFound => client_errors::permanent(
+                Code::AlreadyExists,
+                "a group with this address already exists",
+            ),
             _ => error,
         })
     }
 
-    /// Changes the name, the members and the rules of a group.
+    /// Changes a group's name, members and rules.
     ///
     /// # Errors
-    /// `INVALID`, `NOT_FOUND` for somebody who is not a member, `FORBIDDEN` without the right, `QUEUE_FULL` for too many members.
+    /// `INVALID`; `NOT_FOUND` if the caller is not a member; `FORBIDDEN` if the caller lacks
+    /// permission; `QUEUE_FULL` for too many members.
     pub async fn change_group(
         &self,
         actor: &Identity,
@@ -88,10 +90,10 @@ impl Accounts {
             .await
     }
 
-    /// Makes a code with which anybody may join a group. Only its hash is kept.
+    /// Creates an invite code that lets anyone join a group. Only its hash is stored.
     ///
     /// # Errors
-    /// As [`Accounts::change_group`].
+    /// Same as [`Accounts::change_group`].
     pub async fn create_group_invite(
         &self,
         actor: &Identity,
@@ -105,10 +107,10 @@ impl Accounts {
         Ok(GroupInvite { code })
     }
 
-    /// Joins a group by a code.
+    /// Joins a group with an invite code.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the code is not valid, `QUEUE_FULL` for too many members.
+    /// `NOT_FOUND` if the code is invalid; `QUEUE_FULL` if the group is full.
     pub async fn join_group(
         &self,
         actor: &Identity,
@@ -122,12 +124,12 @@ impl Accounts {
         self.group(actor, &group).await
     }
 
-    /// Changes a group of the app for one of its services, and creates the group if there is none.
-    /// Returns the users of `edit.add` who have not become members.
+    /// Changes an app-managed group on behalf of a service account, creating the group if needed.
+    /// Returns the users in `edit.add` who did not become members.
     ///
     /// # Errors
-    /// `INVALID`, `NOT_FOUND` if a new group would have no member, `QUEUE_FULL` for too many members.
-    /// `UNAVAILABLE` if the shard of a new member does not respond in time.
+    /// `INVALID`; `NOT_FOUND` if a new group would have no members; `QUEUE_FULL` for too many
+    /// members; `UNAVAILABLE` if a new member's shard does not respond in time.
     pub async fn manage_group(
         &self,
         actor: &Identity,
@@ -146,14 +148,14 @@ impl Accounts {
         managed.map_err(|error| match error.code() {
             Code::NotFound => client_errors::permanent(
                 Code::NotFound,
-                "there is no such group; a new one needs a member",
+                "group not found; a new group needs at least one member",
             ),
             _ => error,
         })?;
         self.wait_for_joins(group, added).await
     }
 
-    /// Waits until the shard of each user has decided, and returns those who are no members.
+    /// Waits until each user's shard has decided, and returns the users who did not become members.
     async fn wait_for_joins(
         &self,
         group: &UserId,
@@ -197,10 +199,10 @@ impl Accounts {
         self.propose(actor.caller(), group, change).await
     }
 
-    /// A group with its members.
+    /// Returns a group with its members.
     ///
     /// # Errors
-    /// `NOT_FOUND` if there is no such group, or the user is not a member.
+    /// `NOT_FOUND` if the group does not exist or the user is not a member.
     pub async fn group(&self, actor: &Identity, group: &str) -> Result<Group, Error> {
         let id = parse_group_id(group)?;
         let request = shard_request::Request::ReadGroup(ReadGroup {
@@ -209,7 +211,7 @@ impl Accounts {
         });
         match self.query(actor.caller(), &id, request).await? {
             shard_response::Response::Group(group) if group.members.is_empty() => {
-                let reason = "there is no such group, or you are not a member";
+                let reason = "group not found, or you are not a member";
                 Err(client_errors::permanent(Code::NotFound, reason))
             }
             shard_response::Response::Group(group) => Ok(group),
@@ -217,10 +219,10 @@ impl Accounts {
         }
     }
 
-    /// Which members have a message, and who has read it.
+    /// Returns which members have received a message and which have read it.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the user has not sent such a message, or it is too old.
+    /// `NOT_FOUND` if the user did not send the message, or it is too old.
     pub async fn group_receipts(
         &self,
         actor: &Identity,
@@ -234,8 +236,7 @@ impl Accounts {
         });
         match self.query(actor.caller(), &id, request).await? {
             shard_response::Response::GroupReceipts(receipts) if receipts.recipients == 0 => {
-                let reason =
-                    "you have sent no such message to this group, or more than 30 days ago";
+                let reason = "you have not sent this message to this group in the last 30 days";
                 Err(client_errors::permanent(Code::NotFound, reason))
             }
             shard_response::Response::GroupReceipts(receipts) => Ok(receipts),
@@ -243,10 +244,10 @@ impl Accounts {
         }
     }
 
-    /// The groups that the user belongs to, without their members.
+    /// Lists the user's groups, without their members.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the shard does not answer.
+    /// `UNAVAILABLE` if the shard does not respond.
     pub async fn list_groups(&self, actor: &Identity) -> Result<GroupList, Error> {
         let request = shard_request::Request::ReadGroups(ReadGroups {
             user: actor.user.to_string(),
@@ -261,7 +262,7 @@ impl Accounts {
 fn parse_group_id(group: &str) -> Result<UserId, Error> {
     let id = UserId::parse(group).ok();
     let id = id.filter(|id| UserId::is_group(id.as_str()));
-    id.ok_or_else(|| invalid("this is no group"))
+    id.ok_or_else(|| invalid("invalid group address"))
 }
 
 fn normalize_user_ids(users: &[String]) -> Result<Vec<String>, Error> {
@@ -270,12 +271,12 @@ fn normalize_user_ids(users: &[String]) -> Result<Vec<String>, Error> {
     users.collect::<Result<_, _>>().map_err(invalid)
 }
 
-/// Rejects a call before it costs anything. The shard rejects it, too.
+/// Rejects an oversized request before it is charged. The shard enforces the same limit.
 fn validate_user_count(count: usize) -> Result<(), Error> {
     if count <= NAMES_MAX {
         Ok(())
     } else {
-        Err(invalid("a call names at most 1,024 people"))
+        Err(invalid("a request may list at most 1,024 users"))
     }
 }
 
@@ -284,6 +285,6 @@ fn validate_group_name(name: &str) -> Result<String, Error> {
     if name.len() <= NAME_BYTES_MAX {
         Ok(name)
     } else {
-        Err(invalid("a group's name has at most 128 bytes"))
+        Err(invalid("a group name must be at most 128 bytes"))
     }
 }

@@ -1,4 +1,5 @@
-//! The public keys of the app, from a file or a URL. They are read when a login needs them, so they change without a restart.
+//! Cache of the app's public keys (JWKS), from a file or a URL. Keys are loaded when a login needs
+//! them, so they can be rotated without a restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,27 +12,29 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::jobs::http_client;
 
-/// The shortest time between two readings. Any stranger can cause one, by a token with an unknown key.
+/// Minimum time between two loads. Any unauthenticated client can trigger one by presenting a token
+/// with an unknown key.
 const RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Time limit for a reading. Logins wait for it.
+/// Timeout for loading the keys. Logins wait for the load.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
-/// Bytes of the app's key set.
+/// Maximum size of the app's key set, in bytes.
 const KEY_SET_BYTES_MAX: usize = 256 * 1024;
 
-/// The last reading.
+/// The result of the most recent load.
 #[derive(Clone, Default)]
 pub(super) struct LoadedKeys {
-    /// After a failure the keys from before, so that logins go on while their server is down.
+    /// After a failure, the previous keys, so that logins keep working while the key server is
+    /// down.
     pub(super) keys: Arc<PublicKeys>,
     pub(super) has_failed: bool,
-    /// When the reading began, and when it ended.
+    /// Start and end time of the load.
     times: Option<(Instant, Instant)>,
 }
 
 pub(super) struct JwksCache {
     source: String,
     last: Mutex<LoadedKeys>,
-    /// One login reads, and the others wait for its result.
+    /// Lets one login reload the keys while the others wait for its result.
     reload_lock: Arc<Semaphore>,
 }
 
@@ -44,7 +47,7 @@ impl JwksCache {
         })
     }
 
-    /// The keys as they were at most `age_max` before this call.
+    /// Returns the keys as of at most `age_max` before this call.
     pub(super) async fn get(self: &Arc<Self>, age_max: Duration) -> LoadedKeys {
         let requested_at = Instant::now();
         let is_fresh = |last: &LoadedKeys| {
@@ -57,13 +60,14 @@ impl JwksCache {
         }
         let permit = Arc::clone(&self.reload_lock).acquire_owned().await;
         if !is_fresh(&self.last.lock()) {
-            // The reading outlives its login. Strangers who hang up could otherwise cause readings without a pause, and let none end.
+            // The reload outlives its login. Otherwise clients that disconnect could trigger
+            // reloads back to back and keep any from finishing.
             let cache = Arc::clone(self);
             let task = tokio::spawn(async move {
                 cache.reload().await;
                 drop(permit);
             });
-            // It fails only when the node stops.
+            // Fails only during shutdown.
             drop(task.await);
         }
         self.last.lock().clone()
@@ -76,12 +80,12 @@ impl JwksCache {
         }
         let started = Instant::now();
         let result = timeout(LOAD_TIMEOUT, self.fetch()).await;
-        let result = result.context("no answer in time").flatten();
+        let result = result.context("request timed out").flatten();
         last.has_failed = result.is_err();
         last.times = Some((started, Instant::now()));
         match result {
             Ok(keys) => last.keys = Arc::new(keys),
-            Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot read app.jwks"),
+            Err(error) => tracing::warn!(error = format!("{error:#}"), "failed to load app.jwks"),
         }
         *self.last.lock() = last;
     }
@@ -95,11 +99,11 @@ impl JwksCache {
             let response = response.and_then(reqwest::Response::error_for_status);
             let response = response.map_err(reqwest::Error::without_url)?;
             let json = http_client::read_body(response, KEY_SET_BYTES_MAX).await?;
-            json.context("the answer is too large")?
+            json.context("response is too large")?
         } else {
             tokio::fs::read(&self.source).await?
         };
-        PublicKeys::parse(&json).context("this is no JSON Web Key Set")
+        PublicKeys::parse(&json).context("not a valid JSON Web Key Set")
     }
 }
 

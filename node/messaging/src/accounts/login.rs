@@ -1,4 +1,4 @@
-//! Login, apart from any protocol: a credential becomes an identity.
+//! Protocol-independent login: verifies a credential and returns an identity.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,32 +15,33 @@ use roost_proto::v1::{Code, Error};
 use super::{Accounts, invalid, unexpected_response};
 use crate::limiter::{Caller, Origin};
 
-/// What a client sends to prove which device it is.
+/// The credential with which a client authenticates as a device.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credential {
-    /// The user's id; not checked yet.
+    /// The user id, not yet validated.
     pub user: String,
-    /// The device's number; 0 for the device that has this key.
+    /// The device number, or 0 to look up the device by its key.
     pub device: u32,
     /// The device's key.
     pub key: Bytes,
 }
 
-/// A device that has proved who it is.
+/// An authenticated device.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// The user.
     pub user: UserId,
-    /// The number of the user's device.
+    /// The device number.
     pub device: u32,
     /// The user's shard.
     pub shard: ShardId,
-    /// The device logs in with a password and cannot manage the account.
+    /// Whether the device logs in with a password. Such a device cannot manage the account.
     pub has_password: bool,
 }
 
 impl Identity {
-    /// Returns the payer for this device's requests. Device 0 is the cluster acting for the user.
+    /// Returns the caller to charge for this device's requests. Device 0 is the cluster acting on
+    /// the user's behalf.
     #[must_use]
     pub fn caller(&self) -> Caller {
         match self.device {
@@ -49,7 +50,8 @@ impl Identity {
         }
     }
 
-    /// Returns the identity with which the cluster acts for this user, free of charge.
+    /// Returns the identity with which the cluster acts on this user's behalf, without being
+    /// charged.
     #[must_use]
     pub fn without_device(&self) -> Self {
         Self {
@@ -60,7 +62,8 @@ impl Identity {
 }
 
 impl Credential {
-    /// Reads an `authorization` header: `Basic`, and the base64 of `USER/DEVICE:KEY`, with the key in base64.
+    /// Parses an `authorization` header: `Basic` followed by the base64 of `USER/DEVICE:KEY`, where
+    /// the key is itself base64.
     #[must_use]
     pub fn from_header(header: &str) -> Option<Self> {
         let (scheme, text) = header.split_once(' ')?;
@@ -79,11 +82,12 @@ impl Credential {
 }
 
 impl Accounts {
-    /// Checks a device's credential. A failed login counts for the limit of its network address, a successful one does not.
+    /// Verifies a device's credential. Only failed logins count against the limit of the client's
+    /// network address.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`, or another reason why the device may not log in; `TOO_MANY_REQUESTS` for a wrong key after too many
-    /// failed logins; `UNAVAILABLE` if the shard does not answer.
+    /// `UNAUTHENTICATED`, or another reason why the device may not log in; `TOO_MANY_REQUESTS` for
+    /// a wrong key after too many failed logins; `UNAVAILABLE` if the shard does not respond.
     pub async fn log_in(
         &self,
         connection: &Connection,
@@ -106,7 +110,7 @@ impl Accounts {
             self.record_failed_login(origin).await;
             return Err(client_errors::permanent(
                 Code::Unauthenticated,
-                "a device key is 32 bytes",
+                "a device key must be 32 bytes",
             ));
         }
         let caller = Caller::Network(origin);
@@ -114,7 +118,7 @@ impl Accounts {
             user: credential.user,
             device: credential.device,
             key: credential.key,
-            // Others behind the same address may have the right key.
+            // Other clients behind the same address may have a valid key.
             is_suspect: self.limiter.check(&caller, Budget::FailedLogins).is_err(),
         });
         let shard_response::Response::Authenticated(authenticated) =
@@ -138,15 +142,16 @@ impl Accounts {
     }
 
     pub(super) async fn record_failed_login(&self, origin: Origin) {
-        // A spent budget takes effect at the next login.
+        // An exhausted budget takes effect at the next login.
         let caller = Caller::Network(origin);
         drop(self.limiter.charge(&caller, Budget::FailedLogins, 1).await);
     }
 
-    /// The devices of a user that log in with a password, for edges whose clients do not send it. None for an unknown user.
+    /// Returns the user's password devices, for edges whose clients do not send the password
+    /// itself. Empty for an unknown user.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the shard does not answer.
+    /// `UNAVAILABLE` if the shard does not respond.
     pub async fn devices_with_password(
         &self,
         connection: &Connection,
@@ -163,10 +168,10 @@ impl Accounts {
         Ok(devices)
     }
 
-    /// As [`Accounts::log_in`], for a call that manages the account.
+    /// Like [`Accounts::log_in`], for a request that manages the account.
     ///
     /// # Errors
-    /// As [`Accounts::log_in`]; `FORBIDDEN` for a device that logs in with a password.
+    /// Same as [`Accounts::log_in`], plus `FORBIDDEN` for a device that logs in with a password.
     pub async fn log_in_for_management(
         &self,
         connection: &Connection,

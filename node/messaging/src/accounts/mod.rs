@@ -1,9 +1,10 @@
-//! Accounts of people: sign-up, login, and what a device may change about its account.
+//! User accounts: sign-up, login, and the changes that a device may make to its account.
 //!
-//! Every edge uses these functions and only translates its protocol. They check what they are given, draw secrets, and compute
-//! PINs and hashes, so that no log entry holds a PIN, code or key. The state machine of the user's shard decides.
+//! Every edge calls these functions and only translates its protocol. They validate their input,
+//! generate secrets, and compute PINs and hashes, so that no log entry contains a PIN, code or key.
+//! The state machine of the user's shard makes the final decision.
 //!
-//! The functions take and return the messages of `roost.accounts.v1`, and errors as clients see them.
+//! The functions take and return `roost.accounts.v1` messages and client-facing errors.
 
 mod app_users;
 mod contacts;
@@ -35,7 +36,7 @@ use roost_proto::v1::{Code, Error};
 
 use crate::limiter::{Caller, Limiter, Origin};
 
-/// The accounts of all users, as one node serves them.
+/// The account service of one node, for all users.
 pub struct Accounts {
     pub(crate) router: Arc<Router>,
     sms: Sms,
@@ -44,7 +45,7 @@ pub struct Accounts {
 }
 
 impl Accounts {
-    /// The accounts behind this limiter.
+    /// Creates the service, which reaches shards through `limiter`.
     #[must_use]
     pub fn new(limiter: Arc<Limiter>) -> Self {
         let router = Arc::clone(limiter.router());
@@ -60,7 +61,7 @@ impl Accounts {
         self.router.placement().secret.clone()
     }
 
-    /// Returns the payer for a client that has not logged in.
+    /// Returns the caller to charge for a client that has not logged in.
     fn anonymous_caller(&self, connection: &Connection) -> Caller {
         Caller::Network(self.origin(connection))
     }
@@ -69,7 +70,7 @@ impl Accounts {
         Origin::from_connection(connection, &self.router.placement().secret)
     }
 
-    /// Sends a query to the leader of the shard of `user`, at the expense of `caller`.
+    /// Sends a query to the leader of `user`'s shard, charged to `caller`.
     async fn query(
         &self,
         caller: Caller,
@@ -80,7 +81,7 @@ impl Accounts {
         self.limiter.query(&caller, shard, request).await
     }
 
-    /// Proposes a command that has no result to the shard of `user`, at the expense of `caller`.
+    /// Proposes a command without a result to `user`'s shard, charged to `caller`.
     async fn propose(
         &self,
         caller: Caller,
@@ -94,7 +95,7 @@ impl Accounts {
         }
     }
 
-    /// Proposes a change of the caller's own account.
+    /// Proposes a change to the caller's own account.
     async fn propose_as(
         &self,
         identity: &Identity,
@@ -119,7 +120,8 @@ impl Accounts {
     }
 }
 
-/// A random text of capital letters and the digits 2 to 7, 5 bits each, which people can copy without mistakes.
+/// Generates a random string of uppercase letters and the digits 2 to 7 (5 bits each), which is
+/// easy to copy by hand.
 fn random_code(length: usize) -> String {
     const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
     let chars = (0..length).map(|_| ALPHABET[rand::random_range(0..ALPHABET.len())]);
@@ -131,5 +133,5 @@ fn invalid(error: impl Display) -> Error {
 }
 
 fn unexpected_response() -> Error {
-    client_errors::permanent(Code::Internal, "unexpected answer from the leader")
+    client_errors::permanent(Code::Internal, "unexpected response from the leader")
 }

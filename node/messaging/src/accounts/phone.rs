@@ -1,4 +1,4 @@
-//! Phone numbers as people write them.
+//! Parsing and normalization of phone numbers entered by users.
 
 use phonenumber::country::Id as Country;
 use phonenumber::metadata::DATABASE;
@@ -7,39 +7,42 @@ use roost_proto::v1::Error;
 
 use super::invalid;
 
-/// Reads two letters of ISO 3166-1. The empty text is no country.
+/// Parses an ISO 3166-1 alpha-2 code. Returns `None` for an empty string.
 pub(super) fn parse_country(iso_code: &str) -> Result<Option<Country>, Error> {
     if iso_code.is_empty() {
         return Ok(None);
     }
     let country = iso_code.to_ascii_uppercase().parse();
-    let unknown = |_| invalid("a country is two letters of ISO 3166-1, like DE");
+    let unknown = |_| invalid("the country must be a two-letter ISO 3166-1 code, such as DE");
     country.map(Some).map_err(unknown)
 }
 
-/// The main country with the calling code of a user's number. Countries that share a code, such as 1, write numbers in the same way.
+/// Returns the main country for the calling code of a user's number. Countries that share a code,
+/// such as 1, use the same number format.
 pub(super) fn country_of(user: &UserId) -> Option<Country> {
     let digits = user.as_str().strip_prefix('+')?;
-    // No calling code is the beginning of another one.
+    // Calling codes are prefix-free.
     let mut codes = (1..=3).filter_map(|length| digits.get(..length)?.parse().ok());
     let countries = codes.find_map(|code| DATABASE.by_code(&code))?;
     let main = countries.iter().find(|it| it.is_main_country_for_code());
     main.or(countries.first())?.id().parse().ok()
 }
 
-/// Reads a number with its calling code, or as it is dialled in `country`, and returns it in the form of user ids (E.164). Returns
-/// `None` if its country has no numbers of this form. A number that is not assigned is accepted: this program's list of assigned
-/// numbers may be older than the number. The result, read again, is the same user.
+/// Parses a number in international format, or as dialed in `country`, into a user id (E.164).
+/// Returns `None` if the number does not match its country's format. Unassigned numbers are
+/// accepted, because this binary's list of assigned numbers may be older than the number. Parsing
+/// the result again yields the same user.
 #[must_use]
 pub fn parse(text: &str, country: Option<Country>) -> Option<UserId> {
     let user = parse_once(text, country)?;
-    // The library removes one of several leading zeros in each call.
+    // The library strips only one leading zero per call.
     let is_stable = user.as_str() == text || parse_once(user.as_str(), None)? == user;
     is_stable.then_some(user)
 }
 
 fn parse_once(text: &str, country: Option<Country>) -> Option<UserId> {
-    // Copied numbers contain invisible characters, such as marks for the direction of text. These and spaces are ignored.
+    // Pasted numbers contain invisible characters, such as text direction marks. These and spaces
+    // are ignored.
     let should_keep = |c: &char| c.is_ascii() || c.is_alphanumeric();
     let text: String = text.chars().filter(should_keep).collect();
     let text = text.trim();
@@ -56,8 +59,8 @@ fn parse_once(text: &str, country: Option<Country>) -> Option<UserId> {
     UserId::parse(&format!("+{code}{national}")).ok()
 }
 
-/// Two countries have, or had, a digit before mobile numbers that only callers from abroad dial. People write their numbers with and without
-/// it.
+/// Normalizes the mobile prefix that two countries require, or used to require, only from
+/// international callers. Users write their numbers both with and without it.
 fn normalize_mobile_prefix(code: u16, national: String) -> String {
     const MEXICO: u16 = 52;
     const ARGENTINA: u16 = 54;
@@ -68,7 +71,7 @@ fn normalize_mobile_prefix(code: u16, national: String) -> String {
     }
 }
 
-/// Whether the number has the length and the first digits of numbers of its country.
+/// Whether the number's length and leading digits are valid for its country.
 fn is_well_formed(code: u16, national: &str) -> bool {
     // Several countries may share a calling code, such as 1.
     let countries = DATABASE.by_code(&code);
@@ -96,7 +99,7 @@ mod tests {
                 "\u{2068}+49 151\u{200e} 0000\u{2011}0001\u{2069}",
                 "+4915100000001",
             ),
-            // With the digit for callers from abroad, as at home, and without both.
+            // With the international mobile prefix, with the national one, and with neither.
             ("+54 9 11 1234-5678", "+5491112345678"),
             ("+54 11 15 1234-5678", "+5491112345678"),
             ("+54 11 1234-5678", "+5491112345678"),
@@ -150,7 +153,7 @@ mod tests {
         }
     }
 
-    /// Goal: the user id of a number never changes when it is read again. Method: the examples of all countries.
+    /// Parsing a user id again never changes it. Checked with every country's example number.
     #[test]
     fn normalization_is_idempotent_for_every_country() {
         let mut examples = 0;

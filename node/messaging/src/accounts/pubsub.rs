@@ -1,4 +1,4 @@
-//! What users publish for the devices of others, such as public keys.
+//! Publish-subscribe: items, such as public keys, that users publish for other users' devices.
 
 use std::sync::Arc;
 
@@ -11,12 +11,13 @@ use roost_state::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
 use super::ephemeral::Audience;
 use super::{Accounts, Identity, invalid, unexpected_response};
 
-/// The news that a user's name or picture has changed. No topic has this name.
+/// Topic of the event that announces a change to a user's name or avatar. No stored topic has this
+/// name.
 pub const PROFILE_TOPIC: &str = "roost:profile";
 
-/// Bytes of the name of a topic or item.
+/// Maximum length of a topic name or item id, in bytes.
 const NAME_BYTES_MAX: usize = 512;
-/// Bytes of an item.
+/// Maximum size of an item, in bytes.
 const ITEM_BYTES_MAX: usize = 96 * 1024;
 
 /// An item to publish.
@@ -24,17 +25,18 @@ const ITEM_BYTES_MAX: usize = 96 * 1024;
 pub struct Item {
     /// The name of the topic.
     pub topic: String,
-    /// Empty: only the topic's options are set.
+    /// The item id. If empty, only the topic's options are set.
     pub id: String,
     /// The content of the item, opaque to the server.
     pub payload: String,
 }
 
 impl Accounts {
-    /// Publishes an item, or replaces it. `options` are those of its topic from now on; `None` leaves them.
+    /// Publishes or replaces an item. `options` replaces the topic's options; `None` leaves them
+    /// unchanged.
     ///
     /// # Errors
-    /// `INVALID`, `QUEUE_FULL` if the user has published too much, and rejections of the shard.
+    /// `INVALID`, `QUEUE_FULL` if the user has published too much, or a rejection by the shard.
     pub async fn publish(
         &self,
         actor: &Identity,
@@ -44,7 +46,7 @@ impl Accounts {
         validate_name(&item.topic)?;
         validate_name(&item.id)?;
         if item.payload.len() > ITEM_BYTES_MAX {
-            return Err(invalid("an item has at most 96 KiB"));
+            return Err(invalid("an item must be at most 96 KiB"));
         }
         let effective_options = match options {
             Some(_) => options,
@@ -77,7 +79,7 @@ impl Accounts {
     /// Deletes an item, or the whole topic if `item` is empty.
     ///
     /// # Errors
-    /// Rejections of the shard.
+    /// Fails if the shard rejects the command.
     pub async fn retract(
         &self,
         actor: &Identity,
@@ -105,10 +107,10 @@ impl Accounts {
         Ok(())
     }
 
-    /// The options of one of the user's own topics. `None` if there is no such topic.
+    /// Returns the options of one of the user's own topics, or `None` if the topic does not exist.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the shard does not answer.
+    /// `UNAVAILABLE` if the shard does not respond.
     pub async fn topic_options(
         &self,
         actor: &Identity,
@@ -125,10 +127,10 @@ impl Accounts {
         Ok(topics.next().and_then(|topic| topic.options))
     }
 
-    /// What a user has published, as far as the caller may read it.
+    /// Returns the user's published items that the caller may read.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the user's shard does not answer.
+    /// `UNAVAILABLE` if the user's shard does not respond.
     pub async fn read_published(
         &self,
         actor: &Identity,
@@ -147,10 +149,10 @@ impl Accounts {
         }
     }
 
-    /// Stores a note of a device for itself, in one of the topics for notes. An empty text deletes it.
+    /// Stores a device's private note in one of the note topics. Empty text deletes the note.
     ///
     /// # Errors
-    /// `INVALID` if the note is too long, and rejections of the shard.
+    /// `INVALID` if the note is too long, or a rejection by the shard.
     pub async fn set_device_note(
         &self,
         actor: &Identity,
@@ -180,10 +182,10 @@ impl Accounts {
         self.propose_as(&actor.without_device(), command).await
     }
 
-    /// The device's note for itself. Empty if there is none.
+    /// Returns the device's private note, or an empty string if there is none.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the shard does not answer.
+    /// `UNAVAILABLE` if the shard does not respond.
     pub async fn device_note(&self, actor: &Identity, topic: &str) -> Result<String, Error> {
         let query = ReadPublished {
             topics: vec![topic.to_owned()],
@@ -195,8 +197,8 @@ impl Accounts {
         Ok(items.next().map_or_else(String::new, |item| item.payload))
     }
 
-    /// Tells the connected devices of all users who may read the news, in the background. While the
-    /// user's fan-out rate is in debt, the signals are dropped.
+    /// Sends the event, in the background, to the connected devices of all users who may read it.
+    /// Events are dropped while the user's fan-out budget is overdrawn.
     pub(super) fn broadcast_pubsub_event(
         &self,
         actor: &Identity,
@@ -226,6 +228,6 @@ fn validate_name(name: &str) -> Result<(), Error> {
     if name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control) {
         Ok(())
     } else {
-        Err(invalid("this name of a topic or item is not allowed"))
+        Err(invalid("invalid topic or item name"))
     }
 }

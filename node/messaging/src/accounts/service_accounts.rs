@@ -1,4 +1,5 @@
-//! Services: accounts that programs use with a token, and whose messages go to a webhook.
+//! Service accounts: accounts that backends and bots use with a token, and whose messages are
+//! delivered to a webhook.
 
 use futures::future::join_all;
 use roost_base::admission::Budget;
@@ -13,15 +14,17 @@ use roost_proto::v1::{Code, Error, ReadMark};
 use super::{Accounts, Credential, Identity};
 use crate::limiter::{Caller, too_many_requests};
 
-/// Advised pause after too many wrong tokens from one network.
+/// Retry delay suggested after too many invalid tokens from one network.
 const INVALID_TOKEN_RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(10);
 
 impl Accounts {
-    /// Checks the token of a service, `SERVICE.SECRET`, and one of its rights. Wrong tokens count like failed logins.
+    /// Verifies a service account's token (`SERVICE.SECRET`) and that it grants `scope`. Invalid
+    /// tokens count as failed logins.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`, `FORBIDDEN` without the right, `SUSPENDED`, `TOO_MANY_REQUESTS` after too many wrong tokens from this network,
-    /// `UNAVAILABLE` if the service's shard does not answer.
+    /// `UNAUTHENTICATED`; `FORBIDDEN` if the token lacks the scope; `SUSPENDED`;
+    /// `TOO_MANY_REQUESTS` after too many invalid tokens from this network; `UNAVAILABLE` if the
+    /// account's shard does not respond.
     pub async fn log_in_service(
         &self,
         connection: &Connection,
@@ -39,7 +42,7 @@ impl Accounts {
         }
         let reject = async || {
             self.record_failed_login(origin).await;
-            let reason = "this needs the header `authorization: Bearer TOKEN`, with a valid token of `roost account token`";
+            let reason = "missing or invalid token; send the header `authorization: Bearer TOKEN` with a token from `roost account token`";
             Err(client_errors::permanent(Code::Unauthenticated, reason))
         };
         let name = token.rsplit_once('.').map(|(name, _)| name);
@@ -60,16 +63,16 @@ impl Accounts {
         if account.suspended {
             return Err(client_errors::permanent(
                 Code::Suspended,
-                "the service is suspended",
+                "the service account is suspended",
             ));
         }
-        let reason = "the token lacks the right for this call; see `roost account token --help`";
+        let reason = "the token lacks the scope for this call; see `roost account token --help`";
         has_scope
             .then_some(identity)
             .ok_or_else(|| client_errors::permanent(Code::Forbidden, reason))
     }
 
-    /// The credential of the device as which nodes act for a service.
+    /// Returns the credential of the device that nodes use to act for a service account.
     #[must_use]
     pub fn service_credential(&self, service: &UserId) -> Credential {
         Credential {
@@ -79,10 +82,10 @@ impl Accounts {
         }
     }
 
-    /// Marks chats of a service as read.
+    /// Marks a service account's chats as read.
     ///
     /// # Errors
-    /// As [`Accounts::log_in`], and the first rejection of a mark.
+    /// Same as [`Accounts::log_in`], plus the first rejection of a read mark.
     pub async fn mark_read(&self, service: &UserId, marks: Vec<ReadMark>) -> Result<(), Error> {
         let credential = self.service_credential(service);
         let (identity, authenticated) = self.log_in(&Connection::default(), credential).await?;
@@ -100,10 +103,10 @@ impl Accounts {
         join_all(proposals).await.into_iter().collect()
     }
 
-    /// Changes a service for an administrator.
+    /// Changes a service account on behalf of an administrator.
     ///
     /// # Errors
-    /// Rejections of the shard.
+    /// Fails if the shard rejects the command.
     pub async fn change_service(
         &self,
         service: &UserId,
@@ -118,14 +121,15 @@ impl Accounts {
         self.propose(Caller::Trusted, service, command).await
     }
 
-    /// The tokens and the webhook of a service.
+    /// Returns a service account's tokens and webhook.
     ///
     /// # Errors
-    /// `NOT_FOUND` for another account, `UNAVAILABLE` if its shard does not answer.
+    /// `NOT_FOUND` if the account is not a service account; `UNAVAILABLE` if its shard does not
+    /// respond.
     pub async fn service(&self, user: &UserId) -> Result<ChangeServiceResponse, Error> {
         let service = self.account(Caller::Trusted, user).await?.service;
-        let service: Service =
-            service.ok_or_else(|| client_errors::permanent(Code::NotFound, "no such service"))?;
+        let service: Service = service
+            .ok_or_else(|| client_errors::permanent(Code::NotFound, "service account not found"))?;
         let salt = service.webhook.as_ref().map(|webhook| webhook.salt);
         let secret = salt.map(|salt| self.secret().webhook_secret(user.as_str(), salt));
         Ok(ChangeServiceResponse {

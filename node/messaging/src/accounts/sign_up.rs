@@ -1,4 +1,4 @@
-//! Sign-up by phone number and PIN, and with the code that another device shows.
+//! Sign-up by phone number and PIN, and device linking with a code shown on another device.
 
 use roost_base::auth::{ClusterSecret, DeviceKey, Hash, SECRET_BYTES};
 use roost_base::config::SmsProvider;
@@ -16,28 +16,33 @@ use super::{Accounts, invalid, phone};
 use crate::limiter::Caller;
 
 impl Accounts {
-    /// Sends a PIN to a phone number. The answer is the same whether or not the number has an account.
+    /// Sends a PIN to a phone number. The response is the same whether or not the number has an
+    /// account.
     ///
     /// # Errors
-    /// `SIGN_UP_DISABLED` if this cluster sends no PINs, or none to this country; `INVALID`; `TOO_MANY_REQUESTS`.
+    /// `SIGN_UP_DISABLED` if this cluster does not send PINs, or not to this country; `INVALID`;
+    /// `TOO_MANY_REQUESTS`.
     pub async fn request_pin(
         &self,
         connection: &Connection,
         request: RequestPinRequest,
     ) -> Result<RequestPinResponse, Error> {
         if self.sms.provider == SmsProvider::Off {
-            let reason = "this server sends no PINs; its administrator adds accounts";
+            let reason =
+                "this server does not send PINs; accounts are created by its administrator";
             return Err(client_errors::permanent(Code::SignUpDisabled, reason));
         }
         let phone = phone::parse(&request.phone, phone::parse_country(&request.country)?)
-            .ok_or_else(|| invalid("not a phone number with country code, like +4915112345678"))?;
+            .ok_or_else(|| {
+                invalid("not a phone number with a country code, such as +4915112345678")
+            })?;
         if !self.sms.allows(phone.as_str()) {
-            let reason = "this server sends no PINs to this country";
+            let reason = "this server does not send PINs to this country";
             return Err(client_errors::permanent(Code::SignUpDisabled, reason));
         }
         if request.secret.len() != SECRET_BYTES {
             return Err(invalid(
-                "the secret of a request for a PIN is 32 random bytes",
+                "the secret of a PIN request must be 32 random bytes",
             ));
         }
         let origin = self.origin(connection);
@@ -48,7 +53,7 @@ impl Accounts {
             call: rand::random(),
         });
         match self.propose(Caller::Network(origin), &phone, command).await {
-            // An earlier call with the same secret has sent the PIN.
+            // An earlier call with the same secret already sent the PIN.
             Err(error) if error.code() == Code::AlreadyExists => {}
             result => result?,
         }
@@ -58,7 +63,8 @@ impl Accounts {
         })
     }
 
-    /// Registers a new device that has received the PIN. It replaces all other devices of the account.
+    /// Registers a new device that has received the PIN. It replaces all other devices of the
+    /// account.
     ///
     /// # Errors
     /// `WRONG_PIN`, `PIN_EXPIRED`, `LOCKED`, `INVALID`, `TOO_MANY_REQUESTS`.
@@ -81,10 +87,11 @@ impl Accounts {
         Ok(registration(&user, added))
     }
 
-    /// Adds a device to the account whose other device shows this code.
+    /// Adds a device to an account, using the link code shown on one of its other devices.
     ///
     /// # Errors
-    /// `WRONG_PIN` or `PIN_EXPIRED` for the code, `ALREADY_EXISTS`, `TOO_MANY_DEVICES`, `INVALID`, `TOO_MANY_REQUESTS`.
+    /// `WRONG_PIN` or `PIN_EXPIRED` for the code, `ALREADY_EXISTS`, `TOO_MANY_DEVICES`, `INVALID`,
+    /// `TOO_MANY_REQUESTS`.
     pub async fn link_device(
         &self,
         connection: &Connection,
@@ -116,12 +123,12 @@ impl Accounts {
     }
 }
 
-/// The id of a request for a PIN. Only the requester knows the secret that it is made of.
+/// Derives the id of a PIN request from a secret that only the requester knows.
 fn pin_request_id(secret: &[u8]) -> bytes::Bytes {
     Hash::of(secret).as_bytes().to_vec().into()
 }
 
-/// Checks a new device's name and keys. Returns the hash of `key`.
+/// Validates a new device's name and keys. Returns the hash of `key`.
 fn validate_new_device(name: &str, key: &[u8], server_key: &[u8]) -> Result<bytes::Bytes, Error> {
     validate_device_name(name).map_err(invalid)?;
     let key = DeviceKey::parse(key).map_err(invalid)?;
@@ -131,7 +138,8 @@ fn validate_new_device(name: &str, key: &[u8], server_key: &[u8]) -> Result<byte
     Ok(key.hash().as_bytes().to_vec().into())
 }
 
-/// The command for a try to enter a PIN. It is the same for the same input, so that a repeated call counts as one try.
+/// Builds the command for a PIN attempt. It is deterministic, so a retried call counts as a single
+/// attempt.
 fn register_command(
     secret: &ClusterSecret,
     input: VerifyPinRequest,
@@ -164,7 +172,7 @@ fn register_command(
     }
 }
 
-/// A code as the server has drawn it, from one that a person has typed.
+/// Converts a code as typed by a user to the form in which the server generated it.
 fn normalize_code(code: &str) -> String {
     let chars = code.chars().filter(char::is_ascii_alphanumeric);
     chars.map(|c| c.to_ascii_uppercase()).collect()

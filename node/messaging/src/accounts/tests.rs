@@ -15,7 +15,7 @@ use super::*;
 
 const ANN: &str = "+4915100000001";
 
-/// Accounts of a cluster with text messages, whose shards carry out every command.
+/// Returns the accounts of a cluster that has SMS enabled and whose shards apply every command.
 fn accounts(script: &Arc<MockPeers>) -> Accounts {
     Accounts {
         sms: Sms {
@@ -50,7 +50,8 @@ fn ann() -> Identity {
     }
 }
 
-/// Goal: the shard can compare a PIN, and recognises a repeated try, but gets neither the PIN nor the secret.
+/// The shard can verify a PIN and recognize a repeated attempt, but receives neither the PIN nor
+/// the secret.
 #[tokio::test(start_paused = true)]
 async fn shard_never_sees_pin_or_secret() {
     let script = accepting_shard();
@@ -125,10 +126,11 @@ async fn sign_up_is_limited_to_allowed_countries() {
         request_pin(&accounts, "+43 664 1234567").await,
         Some(Code::SignUpDisabled)
     );
-    assert_eq!(script.proposed().len(), 2, "one text, for one request");
+    assert_eq!(script.proposed().len(), 2, "one request must send one SMS");
 }
 
-/// Goal: the new device's command has the hash that the old device's command has left, however a person types the code.
+/// The new device's command carries the hash that the old device's command stored, however the user
+/// types the code.
 #[tokio::test(start_paused = true)]
 async fn link_code_ignores_case_and_separators() {
     let script = accepting_shard();
@@ -154,7 +156,7 @@ async fn link_code_ignores_case_and_separators() {
     }
 }
 
-/// Goal: a client can log in with the password.
+/// A client can log in with the generated password.
 #[tokio::test(start_paused = true)]
 async fn generated_password_matches_stored_keys() {
     let script = accepting_shard();
@@ -175,7 +177,7 @@ async fn generated_password_matches_stored_keys() {
 const VALID_KEY: &[u8] = &[1; 32];
 const INVALID_KEY: &[u8] = &[2; 32];
 
-/// A shard that knows only this key, of a device with a password.
+/// Returns a shard that accepts only this key, which belongs to a password device.
 fn shard_with_key(key: &'static [u8]) -> Arc<MockPeers> {
     Arc::new(MockPeers::new(move |_, request: &Request| {
         let Some(request::Request::Shard(ShardRequest {
@@ -222,7 +224,8 @@ async fn password_device_cannot_manage_account() {
     assert_eq!(manager.await.unwrap_err().code(), Code::Forbidden);
 }
 
-/// Goal: people behind one address can log in as often as they like, and a stranger who tries keys is stopped.
+/// Users behind one address can log in any number of times, while an attacker who guesses keys is
+/// rate limited.
 #[tokio::test(start_paused = true)]
 async fn only_failed_logins_count_against_address() {
     let accounts = accounts(&shard_with_key(VALID_KEY));
@@ -240,5 +243,9 @@ async fn only_failed_logins_count_against_address() {
     }
     assert!((100..1_000).contains(&failures), "{failures}");
     assert_eq!(log_in(INVALID_KEY).await, Some(Code::TooManyRequests));
-    assert_eq!(log_in(VALID_KEY).await, None, "others behind the address");
+    assert_eq!(
+        log_in(VALID_KEY).await,
+        None,
+        "other users behind the address can still log in"
+    );
 }

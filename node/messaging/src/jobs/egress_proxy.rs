@@ -1,15 +1,15 @@
-//! The HTTP proxy for outbound calls, from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. Calls to
-//! loopback never use it.
+//! The HTTP proxy for outbound requests, configured by `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
+//! Requests to loopback always bypass it.
 
 use hyper::Uri;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use reqwest::{ClientBuilder, NoProxy, Proxy};
 
-/// The proxy settings. They have no `Debug`, because the URLs may contain a password.
+/// Proxy settings. Does not implement `Debug`, because the URLs may contain a password.
 pub(crate) struct EgressProxy {
     https: Option<String>,
     http: Option<String>,
-    /// Hosts and networks that are called directly, separated by commas.
+    /// Comma-separated hosts and networks that bypass the proxy.
     bypass: String,
 }
 
@@ -18,7 +18,7 @@ impl EgressProxy {
         Self::from_variables(|name| std::env::var(name).ok())
     }
 
-    /// Reads the settings through `variable`. Upper-case names win over lower-case ones.
+    /// Reads the settings through `lookup`. Uppercase names take precedence over lowercase ones.
     pub(crate) fn from_variables(lookup: impl Fn(&str) -> Option<String>) -> Self {
         let read = |name: &str| {
             let value = lookup(name).or_else(|| lookup(&name.to_lowercase()));
@@ -32,10 +32,10 @@ impl EgressProxy {
         }
     }
 
-    /// Routes a client's calls through the proxy.
+    /// Routes a client's requests through the proxy.
     ///
     /// # Errors
-    /// When a proxy's URL is invalid.
+    /// Fails if a proxy URL is invalid.
     pub(crate) fn configure(&self, client: ClientBuilder) -> reqwest::Result<ClientBuilder> {
         let https = self.https.as_deref().map(Proxy::https);
         let http = self.http.as_deref().map(Proxy::http);
@@ -48,7 +48,7 @@ impl EgressProxy {
             })
     }
 
-    /// Returns the proxy for an `https://` URI, or `None` if it is called directly.
+    /// Returns the proxy for an `https://` URI, or `None` for a direct connection.
     pub(crate) fn proxy_for(&self, uri: &Uri) -> Option<Intercept> {
         let matcher = Matcher::builder()
             .https(self.https.as_ref()?)
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
     use crate::jobs::http_client;
 
-    /// Calls `url`, and returns the request line that arrives at `listener`.
+    /// Requests `url` and returns the request line that `listener` receives.
     async fn request_line(egress: &EgressProxy, url: &str, listener: &TcpListener) -> String {
         let client = egress.configure(http_client::builder().tls_certs_only([]));
         let request = client.unwrap().build().unwrap().get(url).send();
@@ -82,7 +82,7 @@ mod tests {
         };
         tokio::select! {
             line = arrival => line,
-            result = request => panic!("{url} went elsewhere: {result:?}"),
+            result = request => panic!("request to {url} did not reach the listener: {result:?}"),
         }
     }
 

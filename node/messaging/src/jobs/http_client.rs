@@ -1,4 +1,5 @@
-//! HTTP calls to services outside the cluster. No error contains a URL, a phone number, a token or a text.
+//! HTTP client for external services. Errors never contain a URL, phone number, token or message
+//! text.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,38 +12,37 @@ use serde_json::Value;
 
 use super::egress_proxy::EgressProxy;
 
-/// Time-out of a connection, TLS handshake included.
+/// Connection timeout, including the TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time-out of a whole call.
+/// Timeout for an entire request.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why the settings of a service cannot be used.
+/// An error in setting up an external service from its settings.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     /// A file cannot be read.
-    #[error("cannot read {setting} {}: {source}", path.display())]
+    #[error("failed to read {setting} {}: {source}", path.display())]
     File {
         /// The setting that names the file.
         setting: &'static str,
         /// The file.
         path: PathBuf,
-        /// The system's error.
+        /// The I/O error.
         source: io::Error,
     },
-    /// A file has not the content that the setting needs.
+    /// A file's content is invalid for its setting.
     #[error("{setting} {} {reason}", path.display())]
     Content {
         /// The setting that names the file.
         setting: &'static str,
         /// The file.
         path: PathBuf,
-        /// What is wrong, after the file's name.
+        /// Description of the problem, printed after the file name.
         reason: &'static str,
     },
     /// TLS cannot be set up.
     #[error(
-        "cannot prepare connections for {setting}; are the system's ca-certificates installed, \
-         and are HTTPS_PROXY and HTTP_PROXY valid?"
+        "failed to create the HTTP client for {setting}; check that the system's ca-certificates are installed and that HTTPS_PROXY and HTTP_PROXY are valid"
     )]
     Tls {
         /// The setting that the connections are for.
@@ -52,22 +52,22 @@ pub enum SetupError {
     },
 }
 
-/// An HTTP client that calls only the configured server, through the [`Egress`] proxy if there is
-/// one. It follows no redirects.
+/// Returns an HTTP client that connects only to the configured server, through the [`EgressProxy`]
+/// if there is one. It does not follow redirects.
 ///
 /// # Errors
-/// When TLS cannot be set up, or the proxy's URL is invalid.
+/// Fails if TLS cannot be set up or the proxy URL is invalid.
 pub(crate) fn client(url: &str) -> reqwest::Result<Client> {
     let builder = EgressProxy::from_env().configure(builder())?;
     if url.starts_with("https:") {
         builder.build()
     } else {
-        // Without TLS the system's certificate authorities are not needed, and may be missing.
+        // Plain HTTP does not need the system's root certificates, which may be missing.
         builder.tls_certs_only([]).build()
     }
 }
 
-/// Starts to build a client that connects directly.
+/// Returns a builder for a client that connects directly.
 pub(crate) fn builder() -> ClientBuilder {
     tls::install_provider();
     Client::builder()
@@ -77,10 +77,10 @@ pub(crate) fn builder() -> ClientBuilder {
         .no_proxy()
 }
 
-/// The content of an answer. `None` if it has more than `bytes_max`.
+/// Reads a response body. Returns `None` if it exceeds `bytes_max`.
 ///
 /// # Errors
-/// When the connection breaks, or the call's time is over.
+/// Fails if the connection is lost or the request times out.
 pub(crate) async fn read_body(
     mut response: Response,
     bytes_max: usize,
@@ -99,10 +99,10 @@ pub(crate) async fn read_body(
     Ok(Some(body))
 }
 
-/// Reads the file that a setting names, without white space at both ends.
+/// Reads the file that a setting names and trims surrounding whitespace.
 ///
 /// # Errors
-/// When the file cannot be read or is empty.
+/// Fails if the file is unreadable or empty.
 pub(crate) fn read_secret(setting: &'static str, path: &Path) -> Result<String, SetupError> {
     let text = std::fs::read_to_string(path).map_err(|source| SetupError::File {
         setting,
@@ -119,8 +119,8 @@ pub(crate) fn read_secret(setting: &'static str, path: &Path) -> Result<String, 
     }
 }
 
-/// Signs the call of a webhook. `timestamp` is in seconds since the Unix epoch; the signature covers it, so that the webhook can
-/// reject old calls.
+/// Signs a webhook request. `timestamp` is in seconds since the Unix epoch; the signature covers
+/// it, so that the receiver can reject old requests.
 pub(crate) fn sign_request(
     request: RequestBuilder,
     secret: &str,
@@ -142,7 +142,7 @@ fn signature(secret: &str, timestamp: u64, body: &str) -> String {
     hex(hmac::sign(&key, format!("{timestamp}.{body}").as_bytes()).as_ref())
 }
 
-/// Bytes as hexadecimal digits.
+/// Encodes bytes as hex.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,7 +1,8 @@
-//! Does jobs that need the world outside the cluster, such as text messages and wake-ups.
+//! Runs jobs that call external services, such as SMS and push notifications.
 //!
-//! A [`Worker`] takes due jobs from the shards that this node leads, lets its [`Service`] do them, and proposes `FinishJob`. A job
-//! stays in its shard's timetable until then. So if the node dies, the next leader's node does the job, possibly for the second time.
+//! A [`Worker`] takes due jobs from the shards that this node leads, passes them to its
+//! [`JobHandler`], and proposes `FinishJob`. Until then a job stays in its shard's timers, so if
+//! the node crashes, the next leader's node runs the job, possibly for the second time.
 
 pub(crate) mod egress_proxy;
 pub(crate) mod http_client;
@@ -18,42 +19,42 @@ use roost_proto::storage::{FinishJob, JobId, command};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Jobs that one worker does at the same time. The others wait in their timetables.
+/// Maximum number of jobs that one worker runs concurrently. The rest wait in their shards' timers.
 pub const CONCURRENT_JOBS_MAX: usize = 32;
-/// Attempts to record that a job is finished. After them, the job may be done again.
+/// Number of attempts to record a job as finished. If all fail, the job may run again.
 const FINISH_ATTEMPTS: u32 = 3;
 const FINISH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A service outside the cluster that does one kind of job.
+/// Runs one kind of job by calling an external service.
 pub trait JobHandler: Send + Sync + 'static {
-    /// Does a job, and counts the result.
+    /// Runs a job and records the result in the metrics.
     fn attempt(&self, job: &ExternalJob) -> impl Future<Output = AttemptOutcome> + Send;
 
-    /// Shows how many jobs are in progress.
+    /// Reports the number of jobs in progress to the metrics.
     fn record_in_progress(&self, count: usize);
 }
 
 /// The result of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AttemptOutcome {
-    /// The job is done, or given up.
+    /// The job succeeded or was abandoned.
     Finished,
-    /// The job is tried again at this time, in milliseconds of shard time.
+    /// The job is retried at this time, in milliseconds of shard time.
     RetryAt(u64),
-    /// The service does not know the device's token any more.
+    /// The service no longer recognizes the device's token.
     InvalidToken,
 }
 
-/// Does one kind of job for the shards that this node leads.
+/// Runs one kind of job for the shards that this node leads.
 pub struct Worker<S> {
     router: Arc<Router>,
     handler: S,
-    /// Jobs in progress. A leader that is elected again offers its jobs again.
+    /// Jobs in progress. A re-elected leader offers its jobs again.
     in_progress: Mutex<Vec<(ShardId, JobId)>>,
 }
 
 impl<S: JobHandler> Worker<S> {
-    /// A worker without jobs.
+    /// Creates an idle worker.
     #[must_use]
     pub fn new(router: Arc<Router>, handler: S) -> Self {
         Self {
@@ -80,7 +81,7 @@ impl<S: JobHandler> Worker<S> {
         self.end(key);
     }
 
-    /// False if the job is in progress already.
+    /// Marks the job as in progress. Returns false if it already was.
     fn try_begin(&self, key: (ShardId, JobId)) -> bool {
         let mut in_progress = self.in_progress.lock();
         let is_new = !in_progress.contains(&key);
@@ -97,7 +98,7 @@ impl<S: JobHandler> Worker<S> {
         self.handler.record_in_progress(in_progress.len());
     }
 
-    /// Deletes the job from its timetable, or moves it to a later time.
+    /// Deletes the job's timer, or reschedules it.
     async fn finish(&self, job: &ExternalJob, outcome: AttemptOutcome) {
         let finish = FinishJob {
             job: Some(job.id),
@@ -113,7 +114,7 @@ impl<S: JobHandler> Worker<S> {
             match self.router.propose(job.shard, command, timeout).await {
                 Ok(_) => return,
                 Err(error) => {
-                    tracing::warn!(shard = %job.shard, %error, "cannot finish a job; it may be done again");
+                    tracing::warn!(shard = %job.shard, %error, "failed to record a job as finished; it may run again");
                 }
             }
             tokio::time::sleep(FINISH_RETRY_DELAY).await;

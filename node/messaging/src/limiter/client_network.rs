@@ -1,28 +1,28 @@
-//! The network of a client that has not logged in: one IPv4 address, or one IPv6 prefix.
+//! The network of an unauthenticated client: one IPv4 address or one IPv6 prefix.
 //!
-//! Addresses that are not public, such as loopback, are not limited. A stranger has one only behind
-//! a proxy that is missing from the `[proxy]` settings, and then all clients have the same one.
+//! Non-public addresses, such as loopback, are not limited. An external client has one only behind
+//! a proxy that is missing from the `[proxy]` settings, and in that case all clients share it.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use roost_base::auth::ClusterSecret;
 use roost_cluster::listener::{Connection, embedded_ipv4, network_of};
 
-/// Length of an IPv6 network. Providers give up to 48 bits to one customer, who would have 65,536
-/// budgets if each prefix of 64 bits had its own.
+/// Prefix length of an IPv6 network. ISPs assign up to a /48 to one customer, who would have 65,536
+/// budgets if each /64 had its own.
 const IPV6_PREFIX_BITS: u32 = 48;
 
 /// The network of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// A keyed hash of the network, equal on all nodes.
+    /// A keyed hash of the network, identical on all nodes.
     pub network: u64,
-    /// False for an address that is not public, which all clients may share.
+    /// False for a non-public address, which all clients may share.
     pub is_limited: bool,
 }
 
 impl Origin {
-    /// Returns the origin of a connection. A call within the process is not limited.
+    /// Returns the origin of a connection. In-process calls are not limited.
     #[must_use]
     pub fn from_connection(connection: &Connection, secret: &ClusterSecret) -> Self {
         let Some(address) = connection.address else {
@@ -42,18 +42,19 @@ impl Origin {
         }
     }
 
-    /// Returns one of 65,536 buckets, which limit the memory for per-node budgets. Networks in the
-    /// same bucket share those budgets; strangers cannot compute which ones do.
+    /// Returns one of 65,536 buckets, which cap the memory used by per-node budgets. Networks in
+    /// the same bucket share those budgets; an attacker cannot compute which ones collide.
     pub(super) fn bucket(self) -> Option<u64> {
         self.is_limited.then_some(self.network & 0xffff)
     }
 }
 
-/// Whether this is the address of one host in the internet.
+/// Whether this is a public unicast address.
 pub(crate) fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
-            // Carriers and clusters use 100.64.0.0/10 behind address translation (RFC 6598). The others are reserved (RFC 6890).
+            // Carriers and clusters use 100.64.0.0/10 behind NAT (RFC 6598). The other ranges are
+            // reserved (RFC 6890).
             let is_reserved = matches!(
                 address.octets(),
                 [100, 64..=127, ..] | [0 | 224.., ..] | [192, 0, 0, _] | [198, 18 | 19, ..]
@@ -61,10 +62,10 @@ pub(crate) fn is_public(address: IpAddr) -> bool {
             let is_local = address.is_loopback() || address.is_link_local();
             !(address.is_private() || is_local || is_reserved)
         }
-        // Global addresses are in 2000::/3. Those of Teredo and 6to4 stand for any address of IPv4.
+        // Global addresses are in 2000::/3. Teredo and 6to4 addresses can embed any IPv4 address.
         IpAddr::V6(address) => match address.segments() {
             [0x2001, 0, ..] | [0x2002, ..] => false,
-            // A translator stands for the address of IPv4 at the end (RFC 6052).
+            // A NAT64 address represents the IPv4 address in its low bits (RFC 6052).
             [0x64, 0xff9b, 0, 0, 0, 0, ..] => {
                 is_public(Ipv4Addr::from_bits(address.to_bits() as u32).into())
             }

@@ -1,8 +1,8 @@
-//! Charges users for learning who has an account. The budget is in the user's shard
+//! Charges users for looking up who has an account. The budget is stored in the user's shard
 //! (`shard/accounts/lookup_budget.rs`).
 //!
-//! Service accounts are exempt: a user could otherwise stop a bot's replies by writing to it and
-//! deleting the account.
+//! Service accounts are exempt: otherwise a user could block a bot's replies by messaging it and
+//! then deleting their account.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,10 +18,10 @@ use roost_state::shard::{lookup_hash, too_many_lookups};
 
 use super::{Caller, Limiter, unexpected_response};
 
-/// Time limit for reading the budget. A new leader is elected within this time.
+/// Timeout for reading the budget. Long enough for a new leader to be elected.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The users about whom a caller may not learn anything now.
+/// The users that a caller may not currently look up.
 #[derive(Default)]
 pub(super) struct Restriction(LookupState);
 
@@ -35,7 +35,7 @@ impl Restriction {
 }
 
 impl Limiter {
-    /// Charges in advance for each of `peers` that the caller does not know.
+    /// Charges in advance for each of `peers` that the caller does not already know.
     pub(super) async fn charge_lookups(
         &self,
         caller: &Caller,
@@ -48,7 +48,7 @@ impl Limiter {
         self.record_lookups(user, &unknown, false).await
     }
 
-    /// Returns those of `peers` that the caller may not learn about, because the budget is spent.
+    /// Returns the `peers` that the caller may not look up because the budget is exhausted.
     pub(super) async fn load_restriction(
         &self,
         caller: &Caller,
@@ -60,8 +60,8 @@ impl Limiter {
         }
     }
 
-    /// Checks whether a restricted session may learn about `to`. Lifts the restriction once the
-    /// budget has refilled.
+    /// Checks whether a restricted session may look up `to`. Lifts the restriction once the budget
+    /// has refilled.
     pub(super) async fn check_recipient(
         &self,
         user: &UserId,
@@ -77,7 +77,7 @@ impl Limiter {
     }
 
     /// Charges for a peer without an account, even beyond the budget. Returns whether the budget is
-    /// now spent. After an error the user must not be told about the peer.
+    /// now exhausted. After an error, nothing about the peer may be revealed to the user.
     pub(super) async fn charge_miss(&self, user: &UserId, peer: &str) -> Result<bool, Error> {
         if UserId::is_service(user.as_str()) {
             return Ok(false);

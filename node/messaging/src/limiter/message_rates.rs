@@ -1,17 +1,18 @@
-//! The message rates of users, so that a flood by one user does not slow others.
+//! Per-user message rate limits, which keep a flood by one user from slowing others down.
 //!
-//! The sessions of a user share one rate. A device of a user with several devices may use half of
-//! it. A message over the rate gets the retryable `OVERLOADED` with the time to wait. Each such
-//! message gets another time, so that they return one after the other.
+//! All of a user's sessions share one rate. If the user has several devices, each may use half of
+//! it. A message over the limit gets a retryable `OVERLOADED` with a retry delay. Each rejected
+//! message gets a different delay, so that the retries are staggered.
 //!
-//! The entries that a user causes in groups have a second rate of the same size. Only a group's
-//! shard knows their number, so they are charged afterwards. Meanwhile the worst case is reserved.
+//! The entries that a user's group messages fan out to count against a second rate of the same
+//! size. Only the group's shard knows how many there are, so they are charged afterwards, and the
+//! worst case is reserved until then.
 //!
-//! The rates hold on all nodes together, although messages never wait for another node. A node
-//! counts for itself, and reports each second's worth to the leader of the user's shard, which
-//! responds with the time that the user must wait.
+//! The limits apply across all nodes, although messages never wait for another node. Each node
+//! counts locally and reports every second's worth of usage to the leader of the user's shard,
+//! which responds with the time that the user must wait.
 //!
-//! A user's state is kept until the rates have recovered, so reconnecting gains nothing.
+//! A user's state is retained until both rates have recovered, so reconnecting gains nothing.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -33,26 +34,27 @@ use roost_state::shard::groups::group_receipts::MEMBERS_MAX;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// A user may send at once what the rate allows in this time.
+/// Burst size: a user may send this much time's worth of the rate without waiting.
 const BURST: Duration = Duration::from_secs(10);
-/// The leader of the user's shard is told when so much was sent. Few users ever send as much.
+/// Amount of usage that triggers a report to the leader of the user's shard. Few users ever reach
+/// it.
 const REPORT_THRESHOLD: Duration = Duration::from_secs(1);
-/// Shortest advised wait. Fewer retries with more messages each cost less than many small ones.
+/// Minimum suggested retry delay. A few large retries cost less than many small ones.
 const WAIT_MIN: Duration = Duration::from_millis(100);
-/// Longest advised wait.
+/// Maximum suggested retry delay.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Number of entries for group members that cost as much as one message.
+/// Number of fan-out entries that cost as much as one message.
 const ENTRIES_PER_MESSAGE: u64 = 10;
-/// Upper limit of the bytes that an envelope has besides its body.
+/// Maximum size of an envelope excluding its body, in bytes.
 const ENVELOPE_BYTES_MAX: u64 = 384;
-/// Bursts that the commands of one user may have reserved at a node. With several, a shard that
-/// does not respond delays no groups on other shards.
+/// Maximum number of bursts that one user's commands may reserve on a node. Allowing several keeps
+/// an unresponsive shard from delaying groups on other shards.
 const RESERVED_BURSTS_MAX: usize = 4;
-/// A command is delayed for a debt up to this size, and rejected for a larger one.
+/// Maximum fan-out debt for which a command is delayed. A larger debt rejects the command.
 const FAN_OUT_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// The rates of all users of this node.
+/// The rate limiters of all users on this node.
 pub(crate) struct SendRates {
     messages_per_second: AtomicU64,
     bytes_per_second: AtomicU64,
@@ -60,7 +62,7 @@ pub(crate) struct SendRates {
     users: Mutex<HashMap<UserId, Arc<UserRate>>>,
 }
 
-/// What the sessions of one user share.
+/// State shared by all of a user's sessions.
 struct UserRate {
     user_hash: u64,
     shard: ShardId,
@@ -69,25 +71,25 @@ struct UserRate {
     reservations: Semaphore,
 }
 
-/// What a user has sent, as the time in which the rate allows as much.
+/// A user's usage, measured as the time that the rate needs to replenish it.
 struct RateState {
     messages: Meter,
-    /// What groups have passed on. It delays only further messages to groups: somebody who shows a picture to a thousand people can go on
-    /// writing to one.
+    /// Usage from group fan-out. It delays only further group messages, so a user who sends an
+    /// image to a thousand members can keep sending direct messages.
     fan_out: Meter,
     devices: BTreeMap<u32, Gcra>,
-    /// When the last rejected message may come again.
+    /// Retry time assigned to the most recently rejected message.
     next_retry_at: Instant,
 }
 
-/// What was taken of one rate.
+/// Usage of one rate.
 struct Meter {
     gcra: Gcra,
-    /// What the leader of the user's shard does not know yet.
+    /// Usage not yet reported to the leader of the user's shard.
     unreported: Duration,
 }
 
-/// The rate of one device. It exists as long as the state of its user.
+/// The rate limiter of one device. It lives as long as its user's state.
 pub(crate) struct DeviceRate {
     device: u32,
     user: Arc<UserRate>,
@@ -103,7 +105,7 @@ impl SendRates {
         }
     }
 
-    /// Changes the rates, also for sessions that are open.
+    /// Applies new rates, including to open sessions.
     pub(crate) fn reconfigure(&self, settings: &config::Session) {
         let messages = settings.messages_per_second.into();
         self.messages_per_second.store(messages, Relaxed);
@@ -111,7 +113,7 @@ impl SendRates {
             .store(settings.bytes_per_second, Relaxed);
     }
 
-    /// Messages and bytes in a second.
+    /// Returns the limits in messages and bytes per second.
     fn per_second(&self) -> (u64, u64) {
         (
             self.messages_per_second.load(Relaxed),
@@ -143,7 +145,7 @@ impl SendRates {
     /// Charges a device for one frame.
     ///
     /// # Errors
-    /// `OVERLOADED` with the time to wait. Nothing is charged.
+    /// `OVERLOADED` with a retry delay. Nothing is charged.
     pub(crate) fn try_charge(
         &self,
         rate: &DeviceRate,
@@ -165,11 +167,12 @@ impl SendRates {
         Ok(())
     }
 
-    /// Runs a command that may write to the members of a group, and charges `user` for what it has
-    /// caused. `worst` is its highest possible cost, or `None` if that exceeds a burst.
+    /// Runs a command that may write to the members of a group, and charges `user` for the
+    /// resulting fan-out. `worst_case` is its highest possible cost, or `None` if that exceeds a
+    /// burst.
     ///
     /// # Errors
-    /// `OVERLOADED` while the user is in debt; the error of `command`.
+    /// `OVERLOADED` while the user is in debt; otherwise the error from `command`.
     pub(super) async fn fan_out(
         &self,
         user: &UserId,
@@ -206,15 +209,15 @@ impl SendRates {
         }
     }
 
-    /// Returns the cost of a message with this body in the largest group.
+    /// Returns the cost of a message of this size in the largest possible group.
     pub(super) fn fan_out_max(&self, body_bytes: usize) -> Duration {
         let entries = MEMBERS_MAX as u64;
         let bytes = entries * (body_bytes as u64 + ENVELOPE_BYTES_MAX);
         self.fan_out_cost(FanOut { entries, bytes })
     }
 
-    /// Returns how many of these messages to a group may go in one batch: at least one, and at most
-    /// a burst in the worst case.
+    /// Returns how many of these group messages fit in one batch: at least one, and at most one
+    /// burst in the worst case.
     pub(crate) fn group_batch_max(&self, body_bytes: impl Iterator<Item = usize>) -> usize {
         let mut worst_case = Duration::ZERO;
         let fitting = body_bytes.take_while(|&bytes| {
@@ -230,13 +233,13 @@ impl SendRates {
             .max(refill_time(bytes, bytes_rate))
     }
 
-    /// The time in which the rate allows one such message.
+    /// Returns the time that the rate needs to replenish one message of this size.
     fn cost(&self, body_bytes: usize) -> Duration {
         let (messages, bytes) = self.per_second();
         refill_time(1, messages).max(refill_time(body_bytes as u64, bytes))
     }
 
-    /// Tells the leader of the user's shard what was sent through this node.
+    /// Reports this node's usage to the leader of the user's shard.
     fn report_usage(&self, user: &Arc<UserRate>, sent: Duration, budget: Budget) {
         let (router, user) = (Arc::clone(&self.router), Arc::clone(user));
         let shutdown = router.context.shutdown.clone();
@@ -244,12 +247,12 @@ impl SendRates {
             payer: user.user_hash,
             budget: budget as u32,
             cost_us: sent.as_micros() as u64,
-            // What one node tells comes in lumps.
+            // Each node reports its usage in chunks.
             burst_us: (BURST + REPORT_THRESHOLD).as_micros() as u64,
             mode: Mode::Force.into(),
         };
         let report = async move {
-            // Without an answer, this node goes on to count for itself.
+            // If there is no response, this node keeps counting locally.
             if let Ok(wait) = router.charge(user.shard, charge).await
                 && !wait.is_zero()
             {
@@ -282,7 +285,8 @@ impl UserRate {
         }
     }
 
-    /// Counts a message. Returns what the leader of the user's shard must be told, if it is enough.
+    /// Charges one message. Returns the usage to report to the leader of the user's shard, or zero
+    /// if it is below the threshold.
     fn try_charge(
         &self,
         device: u32,
@@ -306,7 +310,7 @@ impl UserRate {
         Ok(sent.messages.add(now, cost))
     }
 
-    /// Whether the user may send a whole burst, as if it had never sent.
+    /// Whether a full burst is available, as if the user had never sent anything.
     fn has_recovered(&self) -> bool {
         let (sent, now) = (self.state.lock(), Instant::now());
         let meters = [&sent.messages, &sent.fan_out];
@@ -329,7 +333,7 @@ fn refill_time(amount: u64, per_second: u64) -> Duration {
 
 fn overloaded(wait: Duration) -> Error {
     metrics::LIMITED_SENDS.handle().increment(1);
-    let reason = "this user sends more than the server allows";
+    let reason = "this user has exceeded the server's message rate limit";
     client_errors::retryable(Code::Overloaded, reason, wait.as_millis() as u64)
 }
 
@@ -341,7 +345,8 @@ impl Meter {
         }
     }
 
-    /// Counts a cost. Returns what the leader of the user's shard must be told, if it is enough.
+    /// Adds a cost. Returns the usage to report to the leader of the user's shard, or zero if it is
+    /// below the threshold.
     fn add(&mut self, now: Instant, cost: Duration) -> Duration {
         self.gcra.charge(now, cost);
         self.unreported += cost;
@@ -354,7 +359,8 @@ impl Meter {
 }
 
 impl RateState {
-    /// The time after which a rejected message may come again. `wait` is the time until the rate allows any message.
+    /// Assigns a retry delay to a rejected message. `wait` is the time until the rate allows any
+    /// message.
     fn schedule_retry(&mut self, now: Instant, wait: Duration, cost: Duration) -> Duration {
         let next_slot = self.next_retry_at + cost;
         self.next_retry_at = next_slot.max(now + wait).min(now + WAIT_MAX);
@@ -391,13 +397,13 @@ mod tests {
         UserId::parse(name).expect("a name")
     }
 
-    /// Charges one message. An error is the advised delay.
+    /// Charges one message. The error is the suggested retry delay.
     fn charge_one(rates: &SendRates, rate: &DeviceRate, fans_out: bool) -> Result<(), Duration> {
         let result = rates.try_charge(rate, MessageCost { bytes: 0, fans_out }, false);
         result.map_err(|error| Duration::from_millis(error.retry_after_ms))
     }
 
-    /// How many messages pass before one is rejected.
+    /// Returns how many messages are admitted before the first rejection.
     fn send_until_rejected(
         rates: &SendRates,
         device: u32,
@@ -413,7 +419,7 @@ mod tests {
         (0..100_000).take_while(is_admitted).count()
     }
 
-    /// Regression: after two pictures to a large group, messages to single people were rejected for seconds.
+    /// Regression: after two images to a large group, direct messages were rejected for seconds.
     #[tokio::test(start_paused = true)]
     async fn fan_out_debt_delays_only_group_messages() {
         let rates = rates(100, 0);
@@ -433,7 +439,7 @@ mod tests {
         FanOut { entries, bytes: 0 }
     }
 
-    /// Goal: commands that start together cannot all pass before the first one is charged.
+    /// Concurrent commands cannot all be admitted before the first one is charged.
     #[tokio::test(start_paused = true)]
     async fn concurrent_commands_overshoot_fan_out_rate_by_bounded_amount() {
         let (rates, alice) = (rates(100, 0), user("alice"));
@@ -467,7 +473,8 @@ mod tests {
         );
     }
 
-    /// Goal: messages over the rate do not come again all at once. Method: each waits as it is told, and none is rejected twice.
+    /// Rejected messages are not all retried at the same time: if each waits for its suggested
+    /// delay, none is rejected twice.
     #[tokio::test(start_paused = true)]
     async fn retries_of_rejected_messages_are_staggered() {
         let rates = rates(10, 0);
@@ -483,7 +490,7 @@ mod tests {
         }
     }
 
-    /// Goal: a device that floods leaves the user's other devices their share.
+    /// A flooding device leaves the user's other devices their share.
     #[tokio::test(start_paused = true)]
     async fn one_device_gets_at_most_half_of_user_rate() {
         let rates = rates(10, 0);
@@ -495,7 +502,7 @@ mod tests {
         assert_eq!(send_until_rejected(&rates, 2, 0, true), 5);
     }
 
-    /// Goal: a new session does not raise the rate, and users without sessions take no memory.
+    /// A new session does not reset the rate, and users without sessions use no memory.
     #[tokio::test(start_paused = true)]
     async fn user_state_is_evicted_only_after_rate_recovers() {
         let rates = rates(1, 0);
@@ -509,7 +516,7 @@ mod tests {
         send_from_others(1);
         assert_eq!(send_until_rejected(&rates, 1, 0, false), 0);
         for round in 2..20 {
-            // The leaders are told meanwhile.
+            // Usage is reported to the leaders in the meantime.
             tokio::time::sleep(BURST).await;
             send_from_others(round);
         }
@@ -517,8 +524,8 @@ mod tests {
         assert_eq!(send_until_rejected(&rates, 1, 0, false), 10);
     }
 
-    /// Regression: with three nodes a user could send three times as much. Method: a user sends as much as possible through three nodes
-    /// for a minute. A leader counts what they tell.
+    /// Regression: with three nodes, a user could send three times the limit. Here a user floods
+    /// three nodes for a minute, and a leader counts their reports.
     #[tokio::test(start_paused = true)]
     async fn rate_is_enforced_across_nodes() {
         const NODES: usize = 3;
@@ -538,7 +545,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let allowed = 10 * (SECONDS + BURST.as_secs() as usize);
-        // Before the first answer each node lets its own burst through.
+        // Until the first response, each node admits its own burst.
         assert!(
             (allowed..allowed + 10 * 10 * NODES).contains(&sent),
             "{sent} of {allowed}"

@@ -1,8 +1,8 @@
-//! Enforces the [admission table](roost_base::admission). Every query and command that a client causes
-//! passes through the [`Limiter`], which charges the caller first and then calls the router.
+//! Enforces the [admission table](roost_base::admission). Every query and command that a client
+//! causes passes through the [`Limiter`], which charges the caller first and then calls the router.
 //!
-//! Sessions charge their frames to [`message_rates`] instead, because a message must not wait for another
-//! node. A test checks that no other code that serves clients calls the router.
+//! Sessions charge their frames to [`message_rates`] instead, because a message must not wait for
+//! another node. A test checks that no other code that serves clients calls the router.
 
 mod client_network;
 mod lookups;
@@ -30,43 +30,43 @@ use roost_proto::storage::{FanOut, Outcome, Send, outcome};
 use roost_proto::v1::{Code, Error};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Maximum number of one user's calls with large responses that a node runs at a time.
+/// Maximum number of calls with large responses that a node runs concurrently for one user.
 const LARGE_CALLS_MAX: usize = 4;
 
-/// The party that pays for a request.
+/// The party that is charged for a request.
 #[derive(Clone, Debug)]
 pub enum Caller {
-    /// A user who has logged in.
+    /// An authenticated user.
     User(UserId),
-    /// A client that has not logged in.
+    /// An unauthenticated client.
     Network(Origin),
-    /// The cluster itself, an administrator, or the backend of the app. Pays nothing.
+    /// The cluster itself, an administrator, or the app's backend. Never charged.
     Trusted,
 }
 
-/// The budgets of all callers, as one node enforces them.
+/// Enforces all callers' budgets on one node.
 pub struct Limiter {
     router: Arc<Router>,
-    /// The message rates of users.
+    /// Per-user message rate limits.
     pub(crate) rates: SendRates,
-    /// The budgets that each node counts separately.
+    /// Budgets that each node tracks separately.
     local: KeyedRateLimiter<(u64, u32)>,
     large_calls: KeyedSemaphore<LARGE_CALLS_MAX>,
 }
 
-/// A query that has been paid for.
+/// A query that has been admitted and charged.
 pub struct AdmittedQuery<'a> {
     limiter: &'a Limiter,
     caller: &'a Caller,
     shard: ShardId,
     query: shard_request::Request,
-    /// The rejection, if the caller may not learn about this user now.
+    /// The rejection, if the caller may not currently look up this user.
     allowed: Result<(), Error>,
     _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl Limiter {
-    /// Creates a limiter whose budgets are full.
+    /// Creates a limiter with full budgets.
     #[must_use]
     pub fn new(router: Arc<Router>, settings: &config::Session) -> Arc<Self> {
         Arc::new(Self {
@@ -83,10 +83,10 @@ impl Limiter {
         &self.router
     }
 
-    /// Charges the caller for a query, and sends it to the leader of `shard`.
+    /// Charges the caller for a query and sends it to the leader of `shard`.
     ///
     /// # Errors
-    /// `TOO_MANY_REQUESTS` if a budget is spent; `UNAVAILABLE` if a shard does not respond.
+    /// `TOO_MANY_REQUESTS` if a budget is exhausted; `UNAVAILABLE` if a shard does not respond.
     pub async fn query(
         &self,
         caller: &Caller,
@@ -97,10 +97,10 @@ impl Limiter {
         admitted.expect("one query was admitted").send().await
     }
 
-    /// Charges the caller for several queries at once. Each is then sent by [`Admitted::send`].
+    /// Charges the caller for a batch of queries. Each is then sent with [`AdmittedQuery::send`].
     ///
     /// # Errors
-    /// As [`Limiter::query`].
+    /// Same as [`Limiter::query`].
     pub async fn admit<'a>(
         &'a self,
         caller: &'a Caller,
@@ -142,10 +142,11 @@ impl Limiter {
         Ok(admitted.collect())
     }
 
-    /// Runs `signals`, which sends signals to the contacts of `user`, and charges their fan-out.
+    /// Runs `send_events`, which sends ephemeral events to the contacts of `user`, and charges the
+    /// fan-out.
     ///
     /// # Errors
-    /// `OVERLOADED` while the user is in debt. Nothing is sent.
+    /// `OVERLOADED` while the user's budget is overdrawn. Nothing is sent.
     pub(crate) async fn broadcast(
         &self,
         user: &UserId,
@@ -165,11 +166,11 @@ impl Limiter {
             .map(drop)
     }
 
-    /// Charges the caller for a command, and proposes it to `shard`.
+    /// Charges the caller for a command and proposes it to `shard`.
     ///
     /// # Errors
-    /// `TOO_MANY_REQUESTS` or `OVERLOADED` if a budget is spent; `UNAVAILABLE` if a shard does not
-    /// respond; the shard's own error if it rejects the command.
+    /// `TOO_MANY_REQUESTS` or `OVERLOADED` if a budget is exhausted; `UNAVAILABLE` if a shard does
+    /// not respond; the shard's own error if it rejects the command.
     pub async fn propose(
         self: &Arc<Self>,
         caller: Caller,
@@ -187,7 +188,8 @@ impl Limiter {
         };
         self.charge_lookups(&caller, revealed).await?;
         let (limiter, effect) = (Arc::clone(self), cost.effect);
-        // In its own task, so that a client cannot avoid the charge for an effect by disconnecting.
+        // Runs in its own task, so that a client cannot avoid the charge for an effect by
+        // disconnecting.
         let task = tokio::spawn(async move {
             limiter
                 .propose_and_settle(&caller, effect, shard, command)
@@ -196,7 +198,7 @@ impl Limiter {
         let on_shutdown = |_| {
             Err(client_errors::retryable(
                 Code::Unavailable,
-                "the node stops",
+                "the node is shutting down",
                 0,
             ))
         };
@@ -229,13 +231,13 @@ impl Limiter {
         Ok(outcome)
     }
 
-    /// Proposes a session's batch of messages from `user` to `to`, whose frames are paid for.
-    /// `is_restricted` is set while the user's lookup budget may be spent.
+    /// Proposes a session's batch of messages from `user` to `to`. Its frames have already been
+    /// charged. `is_restricted` is set while the user's lookup budget may be exhausted.
     ///
     /// The caller must await the result, because fan-out and lookups are charged afterwards.
     ///
     /// # Errors
-    /// As [`Limiter::propose`].
+    /// Same as [`Limiter::propose`].
     pub(crate) async fn send(
         &self,
         (user, is_restricted): (&UserId, &AtomicBool),
@@ -289,11 +291,11 @@ impl Limiter {
         }
     }
 
-    /// Charges `units` of a budget with a fixed size.
+    /// Charges `units` to a fixed-size budget.
     ///
     /// # Errors
-    /// `TOO_MANY_REQUESTS`, and nothing is charged; `UNAVAILABLE` if the user's shard does not
-    /// respond.
+    /// `TOO_MANY_REQUESTS`, in which case nothing is charged; `UNAVAILABLE` if the user's shard
+    /// does not respond.
     pub(crate) async fn charge(
         &self,
         caller: &Caller,
@@ -313,7 +315,9 @@ impl Limiter {
             (BudgetScope::PerNode(quota) | BudgetScope::PerCluster(quota), _) => {
                 Duration::from_micros(self.local.handle_charge(&request(quota)).wait_us)
             }
-            (BudgetScope::Configured, _) => unreachable!("no entry names a configured budget"),
+            (BudgetScope::Configured, _) => {
+                unreachable!("no admission table entry uses a configured budget")
+            }
         };
         match wait {
             Duration::ZERO => Ok(()),
@@ -324,7 +328,7 @@ impl Limiter {
     /// Checks that a per-node budget has a unit left, without charging it.
     ///
     /// # Errors
-    /// The time until it has.
+    /// Returns the time until a unit is available.
     pub(crate) fn check(&self, caller: &Caller, budget: Budget) -> Result<(), Duration> {
         let (Some(payer), BudgetScope::PerNode(quota)) = (caller.key(), budget.scope()) else {
             return Ok(());
@@ -335,7 +339,7 @@ impl Limiter {
         wait.is_zero().then_some(()).ok_or(wait)
     }
 
-    /// Returns one unit to a per-node budget.
+    /// Refunds one unit to a per-node budget.
     fn refund(&self, caller: &Caller, budget: Budget) {
         if let (Some(payer), BudgetScope::PerNode(quota)) = (caller.key(), budget.scope()) {
             let refund = charge_request(payer, budget, quota, 1, Mode::Refund);
@@ -348,7 +352,7 @@ impl AdmittedQuery<'_> {
     /// Sends the query to its shard's leader.
     ///
     /// # Errors
-    /// As [`Limiter::query`].
+    /// Same as [`Limiter::query`].
     pub async fn send(self) -> Result<shard_response::Response, Error> {
         self.allowed?;
         let revealed = match admission::query(&self.query).reveals {
@@ -389,17 +393,17 @@ fn charge_request(payer: u64, budget: Budget, quota: Quota, units: usize, mode: 
     }
 }
 
-/// Returns the error for a spent budget, and counts it in the metrics.
+/// Returns the error for an exhausted budget and counts it in the metrics.
 pub(crate) fn too_many_requests(caller: &Caller, budget: Budget, wait: Duration) -> Error {
     metrics::LIMITED_CALLS.of(budget.label()).increment(1);
     let reason = match caller {
-        Caller::Network(_) => "too many calls from this network address",
-        Caller::User(_) | Caller::Trusted => "you have made too many such calls",
+        Caller::Network(_) => "too many requests from this network address",
+        Caller::User(_) | Caller::Trusted => "too many requests of this kind",
     };
     let wait_ms = u64::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
     client_errors::retryable(Code::TooManyRequests, reason, wait_ms)
 }
 
 fn unexpected_response() -> Error {
-    client_errors::permanent(Code::Internal, "unexpected answer from the leader")
+    client_errors::permanent(Code::Internal, "unexpected response from the leader")
 }

@@ -1,11 +1,11 @@
-//! The SMS budgets. An SMS is reserved before its command, and refunded unless it is sent.
+//! SMS budgets. An SMS is reserved before its command is proposed, and refunded if it is not sent.
 //!
-//! The cluster has `sms.per_day_max`. Each network may have a tenth of that with unverified PINs,
-//! so a verified PIN raises its allowance. It may have half in all, because SMS fraudsters verify
-//! their PINs, too.
+//! The cluster's budget is `sms.per_day_max`. Each network may use a tenth of that for unverified
+//! PINs, and every verified PIN raises its allowance. A network may use half in total, because SMS
+//! fraudsters also verify their PINs.
 //!
-//! The first shard counts. While it has no leader, the second one does so with a budget of its own,
-//! so a dead shard stops no sign-up and costs at most a second budget.
+//! The first shard keeps the ledger. While it has no leader, the second shard takes over with a
+//! budget of its own, so a failed shard does not block sign-ups and costs at most one extra budget.
 
 use std::time::Duration;
 
@@ -20,19 +20,20 @@ use roost_proto::v1::{Code, Error};
 
 use super::{Caller, Limiter, charge_request, too_many_requests};
 
-/// Maximum number of a network's SMS whose PINs are not verified yet.
+/// Maximum number of SMS per network whose PINs have not been verified yet.
 const UNVERIFIED_BURST: u64 = 30;
 
-/// Unverified SMS that one verified PIN pays for: its own, and one that somebody has abandoned.
+/// Number of unverified SMS refunded per verified PIN: its own, plus one abandoned sign-up.
 const VERIFIED_PIN_CREDIT: usize = 2;
 
-/// Maximum advised delay at [`UNVERIFIED_BURST`], because a neighbour may verify a PIN at any time.
+/// Maximum suggested retry delay at [`UNVERIFIED_BURST`], because another user on the network may
+/// verify a PIN at any time.
 const UNVERIFIED_RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// Time limit for the shard that counts. A new leader is elected within this time.
+/// Timeout for the ledger shard. Long enough for a new leader to be elected.
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The budgets of a network, in the order in which they are charged.
+/// The per-network budgets, in the order in which they are charged.
 const NETWORK_BUDGETS: [Budget; 2] = [Budget::Sms, Budget::UnverifiedSms];
 
 impl Limiter {
@@ -57,10 +58,7 @@ impl Limiter {
             self.refund_network(caller, ledger, &NETWORK_BUDGETS, 1)
                 .await;
             if let Err(error) = self.count_sms(ledger, true).await {
-                tracing::debug!(
-                    why = error.message,
-                    "an SMS that was not sent stays counted"
-                );
+                tracing::debug!(why = error.message, "failed to refund an unsent SMS");
             }
         }
         outcome
@@ -76,7 +74,7 @@ impl Limiter {
             .await;
     }
 
-    /// Charges all budgets, or none.
+    /// Charges either all budgets or none.
     async fn reserve_sms(&self, caller: &Caller, ledger: ShardId) -> Result<(), Error> {
         for (charged, budget) in NETWORK_BUDGETS.into_iter().enumerate() {
             let spent = self.charge_network(caller, ledger, budget, 1, Mode::Try);
@@ -85,7 +83,7 @@ impl Limiter {
                 (wait, Budget::UnverifiedSms) => wait.min(UNVERIFIED_RETRY_MAX),
                 (wait, _) => wait,
             };
-            // Nothing was written to a log, so waiting in line is free.
+            // Nothing was written to a log, so a request that has to wait is free.
             self.refund(caller, Budget::PinRequests);
             let charged = &NETWORK_BUDGETS[..charged];
             self.refund_network(caller, ledger, charged, 1).await;
@@ -138,8 +136,8 @@ impl Limiter {
     }
 }
 
-/// Both budgets refill by a tenth of the cluster's per day. With a burst of four tenths, a network
-/// never gets more than half in a day.
+/// Both budgets refill at a tenth of the cluster's daily budget per day. With a burst of four
+/// tenths, a network never gets more than half in one day.
 fn quota(budget: Budget, per_day_max: u64) -> Quota {
     const DAY_US: u64 = 86_400_000_000;
     let tenth = (per_day_max / 10).max(1);

@@ -17,7 +17,8 @@ fn network(address: &str) -> Caller {
     Caller::Network(origin)
 }
 
-/// A cluster of two shards that accepts every PIN. The shard `silent` has no leader.
+/// Returns the limiter of a two-shard cluster that accepts every PIN. The shard `leaderless` has no
+/// leader.
 fn limiter(leaderless: Option<u32>) -> Arc<Limiter> {
     let budgets = KeyedRateLimiter::default();
     let script = MockPeers::new(move |_, request| {
@@ -45,7 +46,7 @@ async fn request_pin(limiter: &Arc<Limiter>, from: &str) -> bool {
     requested.await.is_ok()
 }
 
-/// Returns the number of SMS that one address gets in a day, of the default 1,000.
+/// Returns how many of the default 1,000 daily SMS one address can use.
 async fn sms_sent_per_day(limiter: &Arc<Limiter>, verifies: bool) -> usize {
     let mut sent = 0;
     for _ in 0..24 * 60 {
@@ -110,8 +111,8 @@ async fn ephemeral_events_count_against_fan_out_rate() {
     assert_eq!(broadcast().await, Ok(()));
 }
 
-/// Goal: code that serves clients cannot bypass the admission table. Method: search its sources for
-/// the router's methods that reach a shard.
+/// Client-facing code cannot bypass the admission table. The test searches its sources for router
+/// methods that reach a shard.
 #[test]
 fn clients_reach_shards_only_through_limiter() {
     const CLIENT_FACING: [&str; 5] = [
@@ -121,7 +122,7 @@ fn clients_reach_shards_only_through_limiter() {
         "server/src/edge",
         "xmpp/src",
     ];
-    // Administrators are trusted, and signals are paid for by their frames.
+    // Administrators are trusted, and ephemeral events are charged per frame.
     const EXEMPT: [&str; 2] = [
         "server/src/edge/admin",
         "messaging/src/accounts/ephemeral.rs",
@@ -139,7 +140,7 @@ fn clients_reach_shards_only_through_limiter() {
         .flat_map(|it| list_files(&source.join(it)));
     let is_exempt = |path: &PathBuf| EXEMPT.iter().any(|it| path.starts_with(source.join(it)));
     let (exempt, bypassing): (Vec<_>, Vec<_>) = files.filter(calls_router).partition(is_exempt);
-    assert!(!exempt.is_empty(), "the search finds such calls at all");
+    assert!(!exempt.is_empty(), "the search must find the exempt calls");
     assert_eq!(bypassing, Vec::<PathBuf>::new());
 }
 

@@ -1,6 +1,7 @@
-//! The S3 bucket of a cluster whose files have outgrown its disks. The object of a file is named `CLUSTER/SHARD/ID`, behind the path in
-//! `media.bucket`, because several clusters may use one bucket. A running cluster also rewrites the
-//! empty object `CLUSTER/heartbeat`, so that `roost bucket delete` can reject to delete its files.
+//! S3 storage for a cluster whose files have outgrown its disks. A file's object is named
+//! `CLUSTER/SHARD/ID` under the path in `media.bucket`, because several clusters may share one
+//! bucket. A running cluster also rewrites the empty object `CLUSTER/heartbeat`, so that
+//! `roost bucket delete` can reject a request to delete its files.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -22,26 +23,27 @@ use tokio::time::timeout;
 
 use super::{BLOCK_TIMEOUT, BlobKey};
 
-/// A larger file is uploaded in parts of this size. S3 wants at least 5 MiB.
+/// Part size for multipart uploads of larger files. S3 requires at least 5 MiB.
 const PART_BYTES: usize = 8 << 20;
-/// Parts of one file that are under way.
+/// Maximum number of in-flight parts per file.
 const PARTS_MAX: usize = 2;
-/// Concurrent requests while the files of a stopped cluster are deleted.
+/// Maximum number of concurrent requests when deleting a stopped cluster's files.
 const DELETIONS_MAX: usize = 16;
-/// Time limit for one request, unless `AWS_TIMEOUT` has another: a slow line needs as long for a few parts at a time.
+/// Timeout for one request, unless `AWS_TIMEOUT` overrides it. A slow link needs this long for
+/// several concurrent parts.
 const REQUEST_TIMEOUT_OPTION: (&str, &str) = ("timeout", "120 seconds");
 
-/// Time between two heartbeats of a cluster.
+/// Interval between a cluster's heartbeats.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(600);
-/// A cluster without a heartbeat for this long counts as stopped.
+/// Time without a heartbeat after which a cluster is considered stopped.
 const STOPPED_AFTER: Duration = Duration::from_secs(3 * 3_600);
 
 const HEARTBEAT: &str = "heartbeat";
 
-/// The objects of one cluster in a bucket.
+/// One cluster's usage of a bucket.
 #[derive(Debug, Default)]
 pub struct Usage {
-    /// Number of users' files.
+    /// Number of user files.
     pub files: u64,
     /// Their total size in bytes.
     pub bytes: u64,
@@ -58,18 +60,19 @@ impl Usage {
     }
 }
 
-/// Objects that other programs read and write, too.
+/// An object store that other processes also read and write.
 #[derive(Debug)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
 }
 
-/// Opens a URL like `s3://bucket/path`, and returns the path, too. The region, the keys and a server other than Amazon's are in the
-/// environment variables that all programs for S3 read, such as `AWS_REGION`, `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT_URL`.
+/// Opens a URL such as `s3://bucket/path`, and returns the store and the path. The region, the
+/// credentials and any non-Amazon endpoint come from the standard S3 environment variables, such as
+/// `AWS_REGION`, `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT_URL`.
 ///
 /// # Errors
-/// When the URL or a variable is invalid.
+/// Fails if the URL or a variable is invalid.
 pub fn open_s3(url: &str) -> anyhow::Result<(Arc<dyn ObjectStore>, Path)> {
     tls::install_provider();
     let aws_variable = |(name, value): (OsString, OsString)| {
@@ -85,10 +88,10 @@ pub fn open_s3(url: &str) -> anyhow::Result<(Arc<dyn ObjectStore>, Path)> {
 }
 
 impl Bucket {
-    /// The bucket in the settings.
+    /// Opens the configured bucket, if any.
     ///
     /// # Errors
-    /// When the URL or a variable is invalid.
+    /// Fails if the URL or a variable is invalid.
     pub fn open(settings: &config::Media) -> anyhow::Result<Option<Self>> {
         if settings.bucket.is_empty() {
             return Ok(None);
@@ -97,7 +100,7 @@ impl Bucket {
         Ok(Some(Self { store, prefix }))
     }
 
-    /// The part of the bucket that belongs to this cluster.
+    /// Scopes the bucket to this cluster's prefix.
     #[must_use]
     pub fn for_cluster(self, cluster_id: &str) -> Self {
         Self {
@@ -106,10 +109,10 @@ impl Bucket {
         }
     }
 
-    /// Returns the usage of each cluster in the whole bucket, by cluster id.
+    /// Returns the usage of each cluster in the bucket, by cluster id.
     ///
     /// # Errors
-    /// The bucket cannot be listed.
+    /// Fails if the bucket cannot be listed.
     pub async fn usage(&self) -> Result<BTreeMap<String, Usage>, Error> {
         let (mut clusters, mut objects) = (
             BTreeMap::<_, Usage>::new(),
@@ -134,7 +137,7 @@ impl Bucket {
         Ok(clusters)
     }
 
-    /// Deletes everything that a cluster has written to [its part](Self::of_cluster) of the bucket.
+    /// Deletes everything that a cluster has written under [its prefix](Self::for_cluster).
     pub async fn delete_all(&self) -> Result<(), Error> {
         let objects = self
             .store
@@ -167,7 +170,7 @@ impl Bucket {
         self.prefix.clone().join(shard.0.to_string())
     }
 
-    /// Reads a block. `None` if the bucket does not answer, or has no such file.
+    /// Reads a block. Returns `None` if the bucket does not respond or does not have the file.
     pub(super) async fn read(&self, key: BlobKey, number: u64) -> Option<Bytes> {
         let start = number * BLOCK_BYTES as u64;
         let (path, range) = (self.path(key), start..start + BLOCK_BYTES as u64);
@@ -177,27 +180,31 @@ impl Bucket {
             Ok(Err(error)) => error.to_string(),
             Err(elapsed) => elapsed.to_string(),
         };
-        tracing::warn!(reason, "a user's file cannot be read from the bucket");
+        tracing::warn!(reason, "failed to read a user file from the bucket");
         None
     }
 
-    /// Begins to store a file. It is there after [`Writer::finish`].
+    /// Starts writing a file. The object exists once [`Writer::finish`] returns.
     pub fn write(&self, key: BlobKey) -> Writer {
         let store = Arc::clone(&self.store);
         let writer = BufWriter::with_capacity(store, self.path(key), PART_BYTES);
         Writer(writer.with_max_concurrency(PARTS_MAX))
     }
 
-    /// Deletes a file, if it is there.
+    /// Deletes a file if it exists.
     pub(super) async fn delete(&self, key: BlobKey) {
         let path = self.path(key);
         match timeout(BLOCK_TIMEOUT, self.store.delete(&path)).await {
             Ok(Ok(()) | Err(Error::NotFound { .. })) => {}
-            failed => tracing::debug!(?failed, "a user's file is deleted from the bucket later"),
+            failed => tracing::debug!(
+                ?failed,
+                "failed to delete a user file from the bucket; will retry later"
+            ),
         }
     }
 
-    /// The files of a shard that were stored before this time, in milliseconds since the Unix epoch.
+    /// Lists a shard's files that were stored before `before_ms`, in milliseconds since the Unix
+    /// epoch.
     pub(super) async fn list(&self, shard: ShardId, before_ms: u64) -> Result<Vec<BlobId>, Error> {
         let prefix = self.shard_prefix(shard);
         let ids = self.store.list(Some(&prefix)).try_filter_map(|object| {
@@ -210,7 +217,7 @@ impl Bucket {
     }
 }
 
-/// Returns whether a cluster can have written an object with this path below its id.
+/// Returns whether a cluster could have written an object at this path under its id.
 fn is_cluster_object(path: &[String]) -> bool {
     match path {
         [name] => name == HEARTBEAT,
@@ -219,7 +226,7 @@ fn is_cluster_object(path: &[String]) -> bool {
     }
 }
 
-/// A file on its way into the bucket.
+/// An upload to the bucket in progress.
 pub struct Writer(BufWriter);
 
 impl Writer {

@@ -1,8 +1,10 @@
-//! The files that users send: uploads, downloads, and copies on several nodes.
+//! Media storage: uploads, downloads and replication of the files that users send.
 //!
-//! The row of a file is in its owner's shard, and its bytes are on the nodes that have replicas of this shard ([`roost_cluster::blobs`]). A
-//! file counts as stored when a majority of these nodes has synced all of it; only then its row says *whole*. [`reconciler`] makes the
-//! other copies, and deletes what no row needs any more. If the cluster has a [`bucket`], [`tiering`] moves whole files there.
+//! A file's row is in its owner's shard, and its bytes are on the nodes that host that shard's
+//! replicas ([`roost_cluster::blobs`]). A file counts as stored once a majority of those nodes have
+//! synced all of it; only then is its row marked *complete*. [`reconciler`] creates the remaining
+//! copies and deletes blobs that no row references. If the cluster has a [`bucket`], [`tiering`]
+//! moves complete files there.
 
 mod bucket;
 mod reconciler;
@@ -39,27 +41,27 @@ pub use upload::Writer;
 use crate::accounts::Identity;
 use crate::limiter::{Caller, Limiter, Origin};
 
-/// Time limit for a node to store or read one block.
+/// Timeout for a node to store or read one block.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of a media type.
+/// Maximum length of a media type, in bytes.
 const TYPE_BYTES_MAX: usize = 128;
 const DIGEST_BYTES: usize = 32;
 
-/// The files of all users, as one node serves them.
+/// Serves all users' files on one node.
 pub struct Media {
     router: Arc<Router>,
     limiter: Arc<Limiter>,
     bucket: Option<Bucket>,
     upload_throttle: ByteThrottle,
-    /// Each user waits for `uploads` with one block at a time, so users get equal shares.
+    /// Each user waits on `upload_throttle` with one block at a time, so users get equal shares.
     upload_slots: KeyedSemaphore<1>,
     transfers: Transfers,
 }
 
-/// Names the bytes of a file: the shard of its owner, and its id.
+/// Identifies a file's bytes by its owner's shard and its id.
 type BlobKey = (ShardId, BlobId);
 
-/// A file, and who owns it.
+/// A file and its owner's shard.
 #[derive(Clone, Debug)]
 pub struct File {
     shard: ShardId,
@@ -68,10 +70,10 @@ pub struct File {
     pub row: storage::Media,
 }
 
-/// What a client says about a file that it uploads.
+/// Client-supplied metadata of a file to upload.
 #[derive(Clone, Debug, Default)]
 pub struct NewFile {
-    /// Bytes of the content.
+    /// Size of the content, in bytes.
     pub size: u64,
     /// The media type.
     pub media_type: String,
@@ -82,7 +84,7 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// Why it cannot be uploaded.
+    /// Returns the reason why the file cannot be uploaded, if any.
     fn validation_error(&self) -> Option<&'static str> {
         let is_valid_type =
             self.media_type.len() <= TYPE_BYTES_MAX && !self.media_type.contains(char::is_control);
@@ -90,9 +92,12 @@ impl NewFile {
         let is_valid_reader = self.reader.is_empty() || UserId::parse(&self.reader).is_ok();
         let problems = [
             (self.size == 0, "the file is empty"),
-            (!is_valid_type, "this is no media type"),
-            (!is_valid_digest, "this is no SHA-256"),
-            (!is_valid_reader, "the file is for no user and no group"),
+            (!is_valid_type, "invalid media type"),
+            (!is_valid_digest, "invalid SHA-256 digest"),
+            (
+                !is_valid_reader,
+                "the file's recipient is not a valid user or group",
+            ),
         ];
         let found = problems.into_iter().find(|(is_found, _)| *is_found);
         found.map(|(_, reason)| reason)
@@ -100,7 +105,8 @@ impl NewFile {
 }
 
 impl Media {
-    /// The files behind this limiter, and in the bucket if the cluster has one. Keeps their copies until the node stops.
+    /// Creates the media service behind this limiter, using the cluster's bucket if it has one.
+    /// Spawns tasks that maintain the files' copies until the node stops.
     #[must_use]
     pub fn new(limiter: Arc<Limiter>, bucket: Option<Bucket>) -> Arc<Self> {
         let router = Arc::clone(limiter.router());
@@ -131,16 +137,16 @@ impl Media {
         &self.router.context
     }
 
-    /// The largest file that may be uploaded, in bytes.
+    /// Returns the maximum upload size, in bytes.
     #[must_use]
     pub fn bytes_max(&self) -> u64 {
         self.context().settings().media.file_bytes_max
     }
 
-    /// Counts an upload or a download until its end, and pins its connection.
+    /// Registers an upload or download for its duration, and pins its connection.
     ///
     /// # Errors
-    /// `TOO_MANY_REQUESTS` if the client has too many already. `OVERLOADED` if the node has.
+    /// `TOO_MANY_REQUESTS` if the client has too many transfers; `OVERLOADED` if the node does.
     pub fn start_transfer(
         &self,
         client: String,
@@ -149,11 +155,11 @@ impl Media {
         self.transfers.begin(client, connection)
     }
 
-    /// As [`Media::transfer`], for anybody who has a link to a file of `owner`. The client is the
-    /// network, or the owner if the address does not identify one.
+    /// Like [`Media::start_transfer`], for anyone who has a link to one of `owner`'s files. The
+    /// transfer is attributed to the network, or to the owner if the address does not identify one.
     ///
     /// # Errors
-    /// As [`Media::transfer`].
+    /// Same as [`Media::start_transfer`].
     pub fn start_link_transfer(
         &self,
         owner: &str,
@@ -171,15 +177,17 @@ impl Media {
     /// Begins an upload. Returns the file's id.
     ///
     /// # Errors
-    /// `TOO_LARGE`, `INVALID`, `QUEUE_FULL` if the user's files take too much room, and rejections of the shard.
+    /// `OVERSIZE_PROBABILITY`, `INVALID`, `QUEUE_FULL` if the user's files take up too much space,
+    /// or a rejection by the shard.
     pub async fn begin_upload(&self, actor: &Identity, new_file: NewFile) -> Result<String, Error> {
         self.begin_upload_as(actor.caller(), actor, new_file).await
     }
 
-    /// As [`Media::begin`], for a device that keeps no copy and reads the file by its link.
+    /// Like [`Media::begin_upload`], for a device that keeps no local copy and reads the file
+    /// through its link.
     ///
     /// # Errors
-    /// As [`Media::begin`].
+    /// Same as [`Media::begin_upload`].
     pub async fn begin_link_upload(
         &self,
         actor: &Identity,
@@ -196,7 +204,7 @@ impl Media {
         new_file: NewFile,
     ) -> Result<String, Error> {
         if new_file.size > self.bytes_max() {
-            let reason = format!("a file has at most {} bytes", self.bytes_max());
+            let reason = format!("a file must be at most {} bytes", self.bytes_max());
             return Err(client_errors::permanent(Code::TooLarge, &reason));
         }
         if let Some(reason) = new_file.validation_error() {
@@ -216,10 +224,10 @@ impl Media {
         Ok(id)
     }
 
-    /// Deletes a file of this user.
+    /// Deletes one of this user's files.
     ///
     /// # Errors
-    /// Rejections of the shard.
+    /// Fails if the shard rejects the command.
     pub async fn delete_file(&self, actor: &Identity, id: &str) -> Result<(), Error> {
         self.change(actor, id, change_media::Step::Delete(true))
             .await?;
@@ -229,7 +237,8 @@ impl Media {
         Ok(())
     }
 
-    /// Deletes the bytes of a file without a row. What cannot be deleted now is found later.
+    /// Deletes the bytes of a file that has no row. Copies that cannot be deleted now are cleaned
+    /// up later.
     async fn delete_blob(&self, key: BlobKey) {
         let nodes = self.holders(key.0);
         let calls = nodes
@@ -241,20 +250,21 @@ impl Media {
         }
     }
 
-    /// Lets another user, or a group, read a file of this user.
+    /// Grants another user or a group read access to one of this user's files.
     ///
     /// # Errors
-    /// `FORBIDDEN` if the file has another reader. Other rejections of the shard.
+    /// `FORBIDDEN` if the file already has a different reader, or another rejection by the shard.
     pub async fn share(&self, actor: &Identity, id: &str, reader: &UserId) -> Result<(), Error> {
         let share = change_media::Step::Share(reader.to_string());
         self.change(actor, id, share).await
     }
 
-    /// Notes that this device has a file, or does not want it. The file is deleted when all devices have said so that can get its
-    /// message: those of its readers, and the other ones of its owner.
+    /// Records that this device has downloaded a file or does not want it. The file is deleted once
+    /// every device that can receive its message has released it: the readers' devices and the
+    /// owner's other devices.
     ///
     /// # Errors
-    /// As [`Media::find`].
+    /// Same as [`Media::find`].
     pub async fn release(&self, actor: &Identity, owner: &str, id: &str) -> Result<(), Error> {
         let owner = self.internal_identity(UserId::parse(owner).map_err(|_| file_not_found())?);
         let mut file = self.find(actor, owner.user.as_str(), id).await?;
@@ -265,7 +275,7 @@ impl Media {
         if !file.row.released.contains(&device) {
             let release = change_media::Step::Release(device);
             self.change(&owner, id, release).await?;
-            // Of two devices that release the file at the same time, the later one sees both.
+            // If two devices release the file concurrently, the later one sees both releases.
             file = self.find(&owner, owner.user.as_str(), id).await?;
         }
         match self.is_released(actor, &owner.user, &file.row).await {
@@ -274,7 +284,7 @@ impl Media {
             Err(error) => {
                 tracing::debug!(
                     why = error.message,
-                    "a released file may stay until it expires"
+                    "failed to check whether a released file can be deleted; it may remain until it expires"
                 );
                 Ok(())
             }
@@ -297,7 +307,7 @@ impl Media {
             let mut released = file.released.iter();
             released.any(|it| it.user == user_id && device.is_none_or(|device| it.device == device))
         };
-        // In most cases a reader has not released the file yet, and no account has to be read.
+        // Usually some reader has not released the file yet, so no account needs to be read.
         if !users.iter().all(|user_id| has_released(user_id, None)) {
             return Ok(false);
         }
@@ -321,16 +331,16 @@ impl Media {
         Ok(true)
     }
 
-    /// Finds a file of any user, for a backup.
+    /// Finds any user's file, for a backup.
     ///
     /// # Errors
-    /// As [`Media::find`].
+    /// Same as [`Media::find`].
     pub async fn find_any(&self, owner: &str, id: &str) -> Result<File, Error> {
         let actor = self.internal_identity(UserId::parse(owner).map_err(|_| file_not_found())?);
         self.find(&actor, owner, id).await
     }
 
-    /// The identity by which the cluster acts for a user.
+    /// Returns the identity with which the cluster acts on a user's behalf.
     fn internal_identity(&self, user: UserId) -> Identity {
         Identity {
             shard: self.router.shard_of(&user),
@@ -369,7 +379,8 @@ impl Media {
     /// Finds a file that this user may read.
     ///
     /// # Errors
-    /// `NOT_FOUND`, also for files of others. `UNAVAILABLE` if a shard does not answer.
+    /// `NOT_FOUND`, also if the user may not read the file; `UNAVAILABLE` if a shard does not
+    /// respond.
     pub async fn find(&self, actor: &Identity, owner: &str, id: &str) -> Result<File, Error> {
         let (Ok(owner), Some(blob)) = (UserId::parse(owner), BlobId::parse(id)) else {
             return Err(file_not_found());
@@ -395,7 +406,7 @@ impl Media {
         may_read.then_some(file).ok_or_else(file_not_found)
     }
 
-    /// The members of this group. Empty if it is none, or the user is not a member.
+    /// Returns a group's members. Empty if `group` is not a group or the user is not a member.
     async fn group_members(&self, actor: &Identity, group: &str) -> Result<Vec<String>, Error> {
         let Some(group) = UserId::parse(group)
             .ok()
@@ -428,7 +439,7 @@ impl Media {
         self.limiter.query(&actor.caller(), shard, request).await
     }
 
-    /// The nodes that have copies of a shard's files, this one first.
+    /// Returns the nodes that hold copies of a shard's files, this node first.
     fn holders(&self, shard: ShardId) -> Vec<NodeId> {
         let me = self.context().node_id;
         let placement = self.router.placement();
@@ -463,19 +474,19 @@ impl Media {
             }) => Some(response),
             Ok(_) => None,
             Err(error) => {
-                tracing::debug!(%error, "a node does not answer for a file");
+                tracing::debug!(%error, "media request to a node failed");
                 None
             }
         }
     }
 
-    /// Reads a block of a file, from the bucket or from whichever node has it.
+    /// Reads one block of a file from the bucket or from any node that has it.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if neither answers.
+    /// `UNAVAILABLE` if neither responds.
     pub async fn read_block(&self, file: &File, number: u64) -> Result<Bytes, Error> {
         let key = (file.shard, file.id);
-        // The file may have moved since its row was read, so the other one is asked, too.
+        // The file may have moved since its row was read, so try the other tier too.
         for in_bucket in [file.row.is_in_bucket, !file.row.is_in_bucket] {
             let block = match &self.bucket {
                 Some(bucket) if in_bucket => bucket.read(key, number).await,
@@ -486,13 +497,13 @@ impl Media {
                 return Ok(block);
             }
         }
-        let reason = "nothing that has this file answers";
+        let reason = "no storage location that has this file is responding";
         Err(client_errors::retryable(Code::Unavailable, reason, 0))
     }
 
     async fn read_from_nodes(&self, key: BlobKey, number: u64) -> Option<Bytes> {
         let holders = self.holders(key.0);
-        // While replicas move, other nodes may have it.
+        // While replicas are being moved, other nodes may have it.
         let placement = self.router.placement();
         let others = placement.nodes().keys();
         let others = others.filter(|node| !holders.contains(node));
@@ -507,5 +518,5 @@ impl Media {
 }
 
 fn file_not_found() -> Error {
-    client_errors::permanent(Code::NotFound, "there is no such file for you")
+    client_errors::permanent(Code::NotFound, "no such file, or you may not read it")
 }

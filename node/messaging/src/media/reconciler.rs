@@ -1,6 +1,7 @@
-//! Keeps the files on this node's disk as the shards know them: deletes what no row needs, and fetches copies that are missing.
+//! Reconciles the files on this node's disk with the shards' rows: deletes unreferenced files and
+//! fetches missing copies.
 //!
-//! All times follow from `storage.purge_deadline_ms`, within which deleted files must be gone.
+//! All intervals derive from `storage.purge_deadline_ms`, the deadline for removing deleted files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,32 +23,35 @@ use tokio::time::{Instant, sleep};
 use super::{BLOCK_TIMEOUT, BlobKey, Media};
 use crate::limiter::Caller;
 
-/// A round is followed by a pause of this many times its length, so that many files cost little. But at most by so many
-/// [intervals](interval), because files must be deleted and copied in time.
+/// After a round, the reconciler sleeps for this multiple of the round's duration, so that a large
+/// number of files stays cheap. The sleep is capped at `IDLE_INTERVALS_MAX` [intervals](interval),
+/// because files must be deleted and copied in time.
 const IDLE_FACTOR: u32 = 10;
 const IDLE_INTERVALS_MAX: u32 = 5;
 
-/// Time between two rounds: a minute by default.
+/// Returns the interval between rounds: one minute by default.
 pub(super) fn interval(media: &Media) -> Duration {
     purge_deadline(media) / 60
 }
 
-/// A younger file is left alone: ten minutes by default. Its upload may have begun after the shard was asked.
+/// Returns the minimum age of a file to delete: ten minutes by default. A newer file's upload may
+/// have begun after the shard was queried.
 pub(super) fn grace_period(media: &Media) -> Duration {
     purge_deadline(media) / 6
 }
 
-/// Copies are fetched for so long in one round, so that the next one can delete files: five minutes by default.
+/// Returns the time limit for fetching copies in one round, so that the next round can delete
+/// files: five minutes by default.
 fn fetch_time_limit(media: &Media) -> Duration {
     purge_deadline(media) / 12
 }
 
-/// `storage.purge_deadline_ms`.
+/// Returns `storage.purge_deadline_ms`.
 pub(super) fn purge_deadline(media: &Media) -> Duration {
     Duration::from_millis(media.context().config.storage.purge_deadline_ms)
 }
 
-/// Files that a shard's leader is asked about in one request.
+/// Maximum number of files in one query to a shard's leader.
 const QUERY_FILES_MAX: usize = 16_384;
 
 /// Runs until the node stops.
@@ -58,21 +62,21 @@ pub(super) async fn run(media: Arc<Media>) {
         sleep((last_duration * IDLE_FACTOR).clamp(interval, interval * IDLE_INTERVALS_MAX)).await;
         let started = Instant::now();
         if let Err(error) = delete_orphans(&media).await {
-            tracing::warn!(%error, "files of users that are no longer needed cannot be deleted");
+            tracing::warn!(%error, "failed to delete unreferenced user files");
         }
         fetch_missing(&media).await;
         last_duration = started.elapsed();
     }
 }
 
-/// Deletes the files that no row needs, and those that moved away with their shard. Only the shards' leaders know which these are: a
-/// replica of this node may lag.
+/// Deletes files that no row references, and files that have moved away with their shard. Only the
+/// shard leaders can identify them, because a local replica may lag.
 async fn delete_orphans(media: &Media) -> io::Result<()> {
     let blobs = &media.context().blobs;
     let hosts_shard = |shard| media.holders(shard).contains(&media.context().node_id);
     let mut candidates: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
     for found in on_disk(blobs, Blobs::list).await? {
-        // A node that leaves need not wait.
+        // No grace period is needed once this node has left the shard.
         if found.age > grace_period(media) || !hosts_shard(found.shard) {
             candidates.entry(found.shard).or_default().push(found.id);
         }
@@ -85,7 +89,7 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
         };
         for ids in ids.chunks(QUERY_FILES_MAX) {
             let Some(referenced) = query_referenced(media, shard, ids).await else {
-                tracing::warn!(%shard, "files that may not be needed any more wait for their shard");
+                tracing::warn!(%shard, "shard is not responding; deferring the cleanup of its files");
                 break;
             };
             for id in ids.iter().copied() {
@@ -95,7 +99,7 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
                     continue;
                 }
                 if let Err(error) = on_disk(blobs, move |blobs| blobs.delete(shard, id)).await {
-                    tracing::warn!(%error, "a user's file is deleted later");
+                    tracing::warn!(%error, "failed to delete a user file; will retry later");
                 }
             }
         }
@@ -103,8 +107,8 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
     on_disk(blobs, Blobs::refresh_has_files).await
 }
 
-/// Those of these files that this node's replica of the shard does not know. The leader need not be asked about the others: if the replica
-/// lags, they are deleted in a later round.
+/// Returns the files in `ids` that the local replica of the shard does not reference. The others
+/// need no query to the leader: if the replica lags, they are deleted in a later round.
 async fn locally_unreferenced(media: &Media, shard: ShardId, ids: Vec<BlobId>) -> Vec<BlobId> {
     let replicas = media.router.replicas.all();
     let Some(replica) = replicas.iter().find(|replica| replica.shard() == shard) else {
@@ -125,7 +129,7 @@ async fn locally_unreferenced(media: &Media, shard: ShardId, ids: Vec<BlobId>) -
     ids.into_iter().collect()
 }
 
-/// The next page of the files that a replica knows. It is empty behind the last one.
+/// Returns the next page of a replica's files, or an empty page after the last one.
 pub(super) fn next_page(
     replica: &Replica,
     after: &mut Option<(String, String)>,
@@ -134,7 +138,8 @@ pub(super) fn next_page(
     page.map_err(|error| replica.handle_read_error(error))
 }
 
-/// Those of these files that disks must have. `None` if the shard's leader does not answer.
+/// Returns the files in `ids` that must remain on disk, or `None` if the shard's leader does not
+/// respond.
 async fn query_referenced(
     media: &Media,
     shard: ShardId,
@@ -152,7 +157,7 @@ async fn query_referenced(
     }
 }
 
-/// Whether all nodes that are to have this file have it.
+/// Whether every node that should hold this file has it.
 async fn has_moved(media: &Media, key: BlobKey) -> bool {
     let nodes = media.holders(key.0);
     let stat_calls = nodes
@@ -163,7 +168,7 @@ async fn has_moved(media: &Media, key: BlobKey) -> bool {
         && responses.all(|response| response.is_some_and(|response| response.is_complete))
 }
 
-/// Fetches the files that this node's replicas know and its disk lacks.
+/// Fetches files that this node's replicas reference but that are missing from its disk.
 async fn fetch_missing(media: &Media) {
     let (started, mut missing) = (Instant::now(), 0);
     for replica in media.router.replicas.all() {
@@ -186,7 +191,7 @@ async fn fetch_missing(media: &Media) {
                     Ok(false) => missing += 1,
                     Err(error) => {
                         missing += 1;
-                        tracing::warn!(%error, "a copy of a user's file cannot be stored");
+                        tracing::warn!(%error, "failed to store a copy of a user file");
                     }
                 }
             }
@@ -209,7 +214,7 @@ async fn ensure_local_copy(
     Ok(may_fetch && fetch(media, key, row).await?)
 }
 
-/// Copies a file from another node. False if none has it now.
+/// Copies a file from another node. Returns false if no node currently has it.
 async fn fetch(media: &Media, key: BlobKey, row: &storage::Media) -> io::Result<bool> {
     let blobs = &media.context().blobs;
     let (shard, id) = key;

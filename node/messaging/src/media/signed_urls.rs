@@ -1,4 +1,4 @@
-//! Links to files, for clients that do not log in.
+//! Signed URLs, which give unauthenticated clients access to a file.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -11,28 +11,28 @@ use subtle::ConstantTimeEq as _;
 use super::{File, Media};
 use crate::accounts::Identity;
 
-/// How long a link for an upload is valid.
+/// Lifetime of an upload link.
 const UPLOAD_LINK_TTL_MS: u64 = 3_600_000;
-/// Bytes of the proof in a link.
+/// Length of a link's signature, in bytes.
 const SIGNATURE_BYTES: usize = 18;
-/// Letters of a file's name in a link.
+/// Maximum number of characters of a file name in a link.
 const NAME_CHARS_MAX: usize = 64;
 
-/// Bytes that are percent-encoded in a file's name.
+/// Bytes that are percent-encoded in a file name.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// What a link allows whoever has it.
+/// The operation that a link grants to its holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// To upload the content, once.
+    /// Upload the content, once.
     Upload,
-    /// To download it.
+    /// Download the content.
     Download,
 }
 
 impl Media {
-    /// The path of a file for clients that do not log in. It ends with the file's name, as far as that is safe, because apps look at
-    /// its ending.
+    /// Returns a signed path to a file, for unauthenticated clients. It ends with the sanitized
+    /// file name, because apps rely on the extension.
     #[must_use]
     pub fn link(&self, owner: &str, id: &str, purpose: Purpose, name: &str) -> String {
         let valid_ms = match purpose {
@@ -53,10 +53,11 @@ impl Media {
         URL_SAFE_NO_PAD.encode(&signature[..SIGNATURE_BYTES])
     }
 
-    /// Finds the file of a link.
+    /// Verifies a link and returns its file.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the link was not made for this or is too old. `UNAVAILABLE` if the shard does not answer.
+    /// `NOT_FOUND` if the link was not issued for this purpose or has expired; `UNAVAILABLE` if the
+    /// shard does not respond.
     pub async fn resolve_link(
         &self,
         purpose: Purpose,
@@ -67,7 +68,7 @@ impl Media {
         let owner = UserId::parse(owner).ok().filter(|_| is_valid);
         let owner = owner.filter(|_| (self.context().wall_clock)() < expires_ms);
         let owner = owner.ok_or_else(|| {
-            client_errors::permanent(Code::NotFound, "the link is wrong or too old")
+            client_errors::permanent(Code::NotFound, "the link is invalid or has expired")
         })?;
         let identity = self.internal_identity(owner);
         let file = self.find(&identity, identity.user.as_str(), id).await?;
@@ -75,8 +76,8 @@ impl Media {
     }
 }
 
-/// Returns the end of a file's name for a URL. Characters that could change the path, or reorder
-/// the displayed name, become `_`.
+/// Returns the tail of a file name as a URL path segment. Characters that could change the path or
+/// reorder the displayed name become `_`.
 fn path_segment(name: &str) -> String {
     let is_safe = |c: char| {
         let is_format = matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}');

@@ -1,5 +1,6 @@
-//! Moves whole files from the nodes' disks to the cluster's bucket, and deletes there what no row needs. The leader of a shard does
-//! both. While the bucket does not answer, files stay on the disks of a majority, and clients notice nothing.
+//! Moves complete files from the nodes' disks to the cluster's bucket, and deletes objects that no
+//! row references. The shard's leader does both. While the bucket is unavailable, files stay on a
+//! majority of disks and clients are unaffected.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::bucket::{Bucket, HEARTBEAT_INTERVAL};
 use super::{BlobKey, Media, reconciler};
 
-/// Files that are moved at the same time.
+/// Maximum number of files that are moved to the bucket concurrently.
 const MOVES_MAX: usize = 4;
 
 /// Runs until the node stops.
@@ -35,18 +36,20 @@ pub(super) async fn run(media: Arc<Media>) {
         if last_heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
             match bucket.write_heartbeat().await {
                 Ok(()) => last_heartbeat = Some(Instant::now()),
-                // The round reports a bucket that is down.
-                Err(error) => tracing::debug!(%error, "cannot write the heartbeat to the bucket"),
+                // If the bucket is down, the round reports it.
+                Err(error) => {
+                    tracing::debug!(%error, "failed to write the heartbeat to the bucket")
+                }
             }
         }
         if let Err(error) = run_round(&media, bucket, should_sweep).await {
             metrics::TIERING_FAILURES.handle().increment(1);
-            tracing::warn!("the bucket for files of users does not work: {error:#}");
+            tracing::warn!("failed to use the media bucket: {error:#}");
         }
     }
 }
 
-/// Ends with the first failure, because the bucket is then likely to fail again.
+/// Stops at the first failure, because the bucket is then likely to fail again.
 async fn run_round(media: &Media, bucket: &Bucket, should_sweep: bool) -> Result<()> {
     for replica in media.router.replicas.all() {
         if !replica.is_serving() {
@@ -60,7 +63,7 @@ async fn run_round(media: &Media, bucket: &Bucket, should_sweep: bool) -> Result
     Ok(())
 }
 
-/// Moves the whole files of a shard that this replica leads.
+/// Moves the complete files of a shard that this replica leads.
 async fn move_files(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
     let mut after = None;
     loop {
@@ -94,7 +97,7 @@ async fn move_page(
             step: Some(change_media::Step::Move(true)),
         });
         if let Err(error) = replica.propose(change).await {
-            tracing::debug!(%error, "a user's file is moved again later");
+            tracing::debug!(%error, "failed to record the move of a user file; will retry later");
         }
         anyhow::Ok(())
     });
@@ -104,26 +107,29 @@ async fn move_page(
         .await
 }
 
-/// False if no node that has the file answers now.
+/// Copies a file to the bucket. Returns false if no node that has the file responds.
 async fn copy_to_bucket(media: &Media, bucket: &Bucket, key: BlobKey, size: u64) -> Result<bool> {
     let mut writer = bucket.write(key);
     for number in 0..size.div_ceil(BLOCK_BYTES as u64) {
         let Some(block) = media.read_from_nodes(key, number).await else {
             return Ok(false);
         };
-        writer.put(block).await.context("it takes no files")?;
+        writer.put(block).await.context("failed to upload a file")?;
     }
-    writer.finish().await.context("it takes no files")?;
+    writer
+        .finish()
+        .await
+        .context("failed to complete an upload")?;
     Ok(true)
 }
 
-/// Deletes the objects of a shard that have no row any more.
+/// Deletes a shard's objects that no longer have a row.
 async fn sweep(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
     let shard = replica.shard();
     let now_ms = (media.context().wall_clock)();
     let grace_ms = reconciler::grace_period(media).as_millis() as u64;
     let candidates = bucket.list(shard, now_ms.saturating_sub(grace_ms));
-    let candidates = candidates.await.context("it does not list its files")?;
+    let candidates = candidates.await.context("failed to list objects")?;
     let (mut referenced, mut after) = (BTreeSet::new(), None);
     loop {
         let page = reconciler::next_page(replica, &mut after)?;
@@ -133,7 +139,7 @@ async fn sweep(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> 
         referenced.extend(page.iter().filter_map(|(_, id, _)| BlobId::parse(id)));
         tokio::task::yield_now().await;
     }
-    // A replica that has left this node meanwhile has no rows any more.
+    // A replica that was removed from this node in the meantime has no rows.
     if !replica.is_serving() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Limits the uploads and downloads of a node, and the blocks that downloads hold in memory.
+//! Limits a node's concurrent uploads and downloads, and the blocks that downloads hold in memory.
 
 use std::sync::Arc;
 
@@ -9,23 +9,25 @@ use roost_cluster::router::client_errors;
 use roost_proto::v1::{Code, Error};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Uploads and downloads of a node at the same time. Further ones get `OVERLOADED`.
+/// Maximum number of concurrent uploads and downloads per node. Additional ones get `OVERLOADED`.
 const TRANSFERS_MAX: usize = 1_024;
-/// Those of one client. Further ones get `TOO_MANY_REQUESTS`.
+/// Maximum number of concurrent uploads and downloads per client. Additional ones get
+/// `TOO_MANY_REQUESTS`.
 const CLIENT_TRANSFERS_MAX: usize = 64;
-/// When a rejected client may try again.
+/// Retry delay suggested to a rejected client.
 const RETRY_AFTER_MS: u64 = 1_000;
 
-/// Number of a client's transfers that may read ahead. Further ones hold one block at a time.
+/// Maximum number of a client's transfers that may read ahead. Additional ones hold one block at a
+/// time.
 const READ_AHEAD_TRANSFERS_MAX: usize = 4;
-/// Maximum number of blocks in memory of a download that reads ahead.
+/// Maximum number of blocks that a download holds in memory when it reads ahead.
 const BLOCKS_MAX: usize = 4;
 
-/// The transfers that have not ended, each with its client.
+/// The active transfers, as one client name per transfer.
 #[derive(Clone, Default)]
 pub(super) struct Transfers(Arc<Mutex<Vec<String>>>);
 
-/// An upload or a download, until this is dropped.
+/// Guard for an upload or download, which counts as active until this is dropped.
 pub struct Transfer {
     transfers: Transfers,
     client: String,
@@ -36,7 +38,7 @@ pub struct Transfer {
 /// Memory for one block of a download.
 pub struct BlockPermit {
     _permit: OwnedSemaphorePermit,
-    /// A download counts for as long as any of its blocks is in memory.
+    /// A download counts as active while any of its blocks is in memory.
     _transfer: Arc<Transfer>,
 }
 
@@ -52,10 +54,14 @@ impl Transfers {
         let mut active = self.0.lock();
         let client_count = active.iter().filter(|other| **other == client).count();
         let (code, reason) = match active.len() {
-            _ if client_count >= CLIENT_TRANSFERS_MAX => {
-                (Code::TooManyRequests, "too many of your files at once")
-            }
-            TRANSFERS_MAX.. => (Code::Overloaded, "this node is busy with files"),
+            _ if client_count >= CLIENT_TRANSFERS_MAX => (
+                Code::TooManyRequests,
+                "too many concurrent file transfers from this client",
+            ),
+            TRANSFERS_MAX.. => (
+                Code::Overloaded,
+                "too many concurrent file transfers on this node",
+            ),
             _ => {
                 active.push(client.clone());
                 let reads_ahead = client_count < READ_AHEAD_TRANSFERS_MAX;
@@ -76,7 +82,7 @@ impl Transfer {
     /// Waits until the download may hold another block in memory.
     ///
     /// # Panics
-    /// Never: the semaphore is not closed.
+    /// Does not panic, because the semaphore is never closed.
     pub async fn reserve_block(self: Arc<Self>) -> BlockPermit {
         let permit = Arc::clone(&self.blocks).acquire_owned().await;
         BlockPermit {
@@ -87,7 +93,7 @@ impl Transfer {
 }
 
 impl BlockPermit {
-    /// Returns `bytes`, which release this permit when their last copy is dropped.
+    /// Wraps `bytes` so that this permit is released when their last clone is dropped.
     #[must_use]
     pub fn hold(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Block {

@@ -1,4 +1,4 @@
-//! Uploads: the bytes of a new file come to a majority of its nodes.
+//! Uploads: writes a new file's bytes to a majority of its nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,17 +16,18 @@ use roost_proto::v1::{Code, Error};
 use super::{BLOCK_TIMEOUT, DIGEST_BYTES, File, Media};
 use crate::accounts::Identity;
 
-/// Time limit for a node to sync and check a whole file.
+/// Timeout for a node to sync and verify a complete file.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of an upload between two looks whether its file still exists.
+/// Number of uploaded bytes between checks that the file still exists.
 const EXISTENCE_CHECK_BYTES: u64 = 1 << 20;
 
 impl Media {
-    /// How many bytes of an upload a majority of its nodes has. The last byte only counts when the file is whole: a client that sends
-    /// it again also repeats an end that has failed.
+    /// Returns how many bytes of an upload a majority of its nodes have stored. The last byte
+    /// counts only once the file is complete, so a client that resends it also retries a failed
+    /// finalization.
     ///
     /// # Errors
-    /// `UNAVAILABLE` without a majority.
+    /// `UNAVAILABLE` if no majority responds.
     pub async fn stored_bytes(&self, file: &File) -> Result<u64, Error> {
         if file.row.is_complete {
             return Ok(file.row.size);
@@ -47,7 +48,7 @@ impl Media {
         stored.get(majority).copied().ok_or_else(no_quorum_error)
     }
 
-    /// Continues an upload of this user at this offset, which [`Media::stored`] has given.
+    /// Resumes one of this user's uploads at the offset returned by [`Media::stored_bytes`].
     #[must_use]
     pub fn write(self: &Arc<Self>, owner: Identity, file: File, offset: u64) -> Writer {
         let nodes = self.holders(file.shard);
@@ -62,33 +63,35 @@ impl Media {
     }
 }
 
-/// Brings the bytes of an upload to its nodes. A node that fails once is left out; the file's keeper brings it the rest later.
+/// Writes an upload's bytes to its nodes. A node is dropped after its first failure; the reconciler
+/// copies the rest to it later.
 pub struct Writer {
     media: Arc<Media>,
     owner: Identity,
     file: File,
     nodes: Vec<NodeId>,
     majority: usize,
-    /// Where the next bytes go.
+    /// Offset of the next write.
     pub offset: u64,
 }
 
 impl Writer {
-    /// Whether all bytes are there.
+    /// Whether all bytes have been written.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.offset == self.file.row.size
     }
 
-    /// Stores the next bytes, at most [`BLOCK_BYTES`], when it is their turn.
+    /// Writes the next bytes, at most [`BLOCK_BYTES`], once the upload throttle allows it.
     ///
     /// # Errors
-    /// `TOO_LARGE` beyond the announced size. `NOT_FOUND` if the file was deleted meanwhile. `UNAVAILABLE` without a majority.
+    /// `OVERSIZE_PROBABILITY` beyond the declared size; `NOT_FOUND` if the file has been deleted;
+    /// `UNAVAILABLE` without a majority.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
         debug_assert!(bytes.len() <= BLOCK_BYTES);
         let end = self.offset + bytes.len() as u64;
         if end > self.file.row.size {
-            let reason = "there are more bytes than announced";
+            let reason = "the upload exceeds its declared size";
             return Err(client_errors::permanent(Code::TooLarge, reason));
         }
         let user = user_hash(self.owner.user.as_str());
@@ -116,7 +119,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Deletes the bytes if the file was deleted meanwhile, because they would not count for their user.
+    /// Deletes the bytes if the file has been deleted in the meantime, because they would not count
+    /// against the user's quota.
     async fn check_file_exists(&self) -> Result<(), Error> {
         let id = self.file.id.to_string();
         let found = self
@@ -140,11 +144,13 @@ impl Writer {
         join_all(calls).await.into_iter().flatten().collect()
     }
 
-    /// Ends the upload: the file is then on the disks of a majority, and may be read. This goes on when the caller gives up. Otherwise
-    /// a client could make the nodes check the same file again and again.
+    /// Finalizes the upload, after which the file is on a majority of disks and readable. This
+    /// continues even if the caller is canceled; otherwise a client could make the nodes verify the
+    /// same file repeatedly.
     ///
     /// # Errors
-    /// `INVALID` if the content is not what the client has announced; then the file is deleted. `UNAVAILABLE` without a majority.
+    /// `INVALID` if the content does not match the declared digest, in which case the file is
+    /// deleted; `UNAVAILABLE` without a majority.
     pub async fn finish(self) -> Result<(), Error> {
         let sealing = tokio::spawn(self.seal());
         sealing.await.unwrap_or_else(|_| Err(no_quorum_error()))
@@ -164,7 +170,8 @@ impl Writer {
         let expected = &self.file.row.digest;
         if !expected.is_empty() && *expected != digest {
             self.media.delete_file(&self.owner, &id).await?;
-            let reason = "the content has another SHA-256 than announced; the file is deleted";
+            let reason =
+                "the content does not match the declared SHA-256; the file has been deleted";
             return Err(client_errors::permanent(Code::Invalid, reason));
         }
         let complete = change_media::Step::Complete(digest);
@@ -173,6 +180,7 @@ impl Writer {
 }
 
 fn no_quorum_error() -> Error {
-    let reason = "too few of the nodes that store this file answer and have room; continue later";
+    let reason =
+        "too few of this file's nodes are reachable and have free space; resume the upload later";
     client_errors::retryable(Code::Unavailable, reason, 0)
 }

@@ -1,7 +1,8 @@
-//! Apple Push Notification service, over HTTP/2 with a signed token.
+//! Apple Push Notification service, over HTTP/2 with token-based authentication.
 //!
-//! iOS shows an alert for each wake-up. Its text is the app's own, under the key `ROOST_MESSAGE` or `ROOST_CALL`, and the app's
-//! notification service may replace it by the message that it has fetched.
+//! iOS shows an alert for every notification. The text comes from the app, under the key
+//! `ROOST_MESSAGE` or `ROOST_CALL`, and the app's notification service extension may replace it
+//! with the message that it fetches.
 
 use parking_lot::Mutex;
 use reqwest::{Client, StatusCode, header};
@@ -12,7 +13,8 @@ use super::jwt::SigningKey;
 use super::{Error, Notification};
 use crate::jobs::http_client::{SetupError, builder};
 
-/// Apple rejects tokens that are older than an hour, and those that are renewed more often than every 20 minutes.
+/// Apple rejects tokens that are older than one hour or are refreshed more often than every 20
+/// minutes.
 const TOKEN_REFRESH_MS: u64 = 40 * 60 * 1000;
 
 pub(super) struct Apns {
@@ -22,7 +24,7 @@ pub(super) struct Apns {
     key_id: String,
     team: String,
     topic: String,
-    /// The signed token, and when it was made.
+    /// The signed token and its issue time.
     token: Mutex<Option<(String, u64)>>,
 }
 

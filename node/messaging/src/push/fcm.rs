@@ -1,4 +1,5 @@
-//! Firebase Cloud Messaging, version 1 of its API. Google exchanges a signed token for an access token (RFC 7523, section 2.1).
+//! Firebase Cloud Messaging, HTTP v1 API. Google exchanges a signed JWT for an access token (RFC
+//! 7523, section 2.1).
 
 use reqwest::{Client, StatusCode, header};
 use roost_base::config::Push;
@@ -10,9 +11,9 @@ use super::{Error, Notification, send_request};
 use crate::jobs::http_client::{SetupError, client, read_secret};
 
 const SCOPE: &str = "https://www.googleapis.com/auth/firebase.messaging";
-/// Validity of the signed token. At most an hour.
+/// Lifetime of the signed JWT. At most one hour.
 const TOKEN_TTL_SECONDS: u64 = 60 * 60;
-/// An access token is renewed so long before it expires.
+/// Time before its expiry at which an access token is refreshed.
 const REFRESH_MARGIN_MS: u64 = 5 * 60 * 1000;
 
 pub(super) struct Fcm {
@@ -21,7 +22,7 @@ pub(super) struct Fcm {
     email: String,
     token_url: String,
     key: SigningKey,
-    /// The access token, and until when it is used. Locked while it is renewed, so that it is renewed once.
+    /// The access token and its refresh time. Locked during a refresh, so that only one happens.
     access_token: Mutex<Option<(String, u64)>>,
 }
 
@@ -48,7 +49,7 @@ impl Fcm {
         let fcm = fcm().ok_or_else(|| SetupError::Content {
             setting,
             path: path.clone(),
-            reason: "is no key of a service account, as the Google Cloud console creates it (JSON)",
+            reason: "is not a service account key (JSON) from the Google Cloud console",
         });
         fcm.map(Some)
     }
@@ -59,7 +60,7 @@ impl Fcm {
             "token": notification.target.token,
             "data": { "wake": if notification.urgent { "call" } else { "message" } },
             "android": {
-                // Android delays others while the phone sleeps.
+                // Android delays lower priorities while the phone is asleep.
                 "priority": "HIGH",
                 "ttl": format!("{}s", notification.ttl.as_secs()),
                 "collapse_key": "messages",
@@ -75,9 +76,9 @@ impl Fcm {
                 if status == StatusCode::UNAUTHORIZED {
                     *self.access_token.lock().await = None;
                 }
-                // A wrong project is not found, either.
+                // A wrong project also yields "not found".
                 let reason = response.text().await.unwrap_or_default();
-                // Nothing else in the call comes from a client.
+                // The token is the only part of the request that comes from a client.
                 if reason.contains("UNREGISTERED") || status == StatusCode::BAD_REQUEST {
                     Err(Error::InvalidToken)
                 } else {
@@ -87,7 +88,7 @@ impl Fcm {
         }
     }
 
-    /// The access token, which is renewed if necessary.
+    /// Returns the access token, refreshing it if necessary.
     async fn access_token(&self, now_ms: u64) -> Result<String, Error> {
         let mut cached = self.access_token.lock().await;
         if let Some((token, refresh_at_ms)) = &*cached
@@ -110,13 +111,13 @@ impl Fcm {
         let response = send_request(self.http.post(&self.token_url).form(&form)).await;
         let response = response.map_err(|error| match error {
             Error::NoResponse(_) => error,
-            _ => Error::Login("the account's key is rejected"),
+            _ => Error::Login("the service account key was rejected"),
         })?;
         let text = response.text().await;
         let text = text.map_err(|error| Error::NoResponse(error.without_url()))?;
         let text: Value = serde_json::from_str(&text).unwrap_or_default();
         let token = text["access_token"].as_str();
-        let token = token.ok_or(Error::Login("the answer has no access token"))?;
+        let token = token.ok_or(Error::Login("the response contains no access token"))?;
         let valid_ms = text["expires_in"].as_u64().unwrap_or_default() * 1000;
         let refresh_at_ms = now_ms.saturating_add(valid_ms.saturating_sub(REFRESH_MARGIN_MS));
         *cached = Some((token.to_owned(), refresh_at_ms));

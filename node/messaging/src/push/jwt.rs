@@ -1,6 +1,7 @@
-//! Signed tokens (RFC 7519) with which a node shows a push service who it is.
+//! Signed JWTs (RFC 7519) with which a node authenticates to a push service.
 //!
-//! They are made with ring, the cryptography of TLS here: the crates for this format bring a second one.
+//! They are signed with ring, which TLS already uses, because the JWT crates would pull in a second
+//! cryptography library.
 
 use std::path::Path;
 
@@ -14,16 +15,16 @@ use serde_json::{Value, json};
 
 use crate::jobs::http_client::{SetupError, read_secret};
 
-/// A secret key from a PEM file, PKCS #8.
+/// A private key from a PKCS #8 PEM file.
 pub(super) enum SigningKey {
-    /// On the curve P-256, for ES256.
+    /// A P-256 key, for ES256.
     Ec(EcdsaKeyPair),
-    /// For RS256.
+    /// An RSA key, for RS256.
     Rsa(RsaKeyPair),
 }
 
 impl SigningKey {
-    /// The P-256 key in the file that a setting names.
+    /// Reads a P-256 key from the file that a setting names.
     pub(super) fn read_ec(setting: &'static str, path: &Path) -> Result<Self, SetupError> {
         let pem = read_secret(setting, path)?;
         let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok();
@@ -35,18 +36,18 @@ impl SigningKey {
         key.map(Self::Ec).ok_or_else(|| SetupError::Content {
             setting,
             path: path.to_owned(),
-            reason: "has no key of the curve P-256 (PEM, PKCS #8)",
+            reason: "does not contain a P-256 key (PEM, PKCS #8)",
         })
     }
 
-    /// An RSA key in PEM.
+    /// Parses a PEM-encoded RSA key.
     pub(super) fn from_rsa_pem(pem: &str) -> Option<Self> {
         let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok()?;
         let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der());
         key.ok().map(Self::Rsa)
     }
 
-    /// The public key: for P-256 the uncompressed point, 65 bytes.
+    /// Returns the public key. For P-256 this is the 65-byte uncompressed point.
     pub(super) fn public_key(&self) -> &[u8] {
         match self {
             Self::Ec(key) => key.public_key().as_ref(),
@@ -54,7 +55,7 @@ impl SigningKey {
         }
     }
 
-    /// A token with these claims, in the compact form (RFC 7515, section 7.1).
+    /// Returns a signed token with these claims, in compact serialization (RFC 7515, section 7.1).
     pub(super) fn sign(&self, key_id: &str, claims: &Value) -> String {
         let algorithm = match self {
             Self::Ec(_) => "ES256",
@@ -79,7 +80,7 @@ impl SigningKey {
                 result.map(|()| signature)
             }
         };
-        let signature = signature.expect("the system has random numbers");
+        let signature = signature.expect("the system's random number generator is available");
         format!("{signing_input}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 }

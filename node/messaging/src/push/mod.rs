@@ -1,6 +1,7 @@
-//! Wakes devices through push services. `docs/OPERATIONS.md#push-notifications` says how to set them up.
+//! Wakes devices with push notifications. See `docs/OPERATIONS.md#push-notifications` for setup.
 //!
-//! A wake-up has no content: the device connects and gets its messages from the cluster. Nothing here logs a user or a token.
+//! A notification has no content: the device connects and fetches its messages from the cluster.
+//! This module never logs a user or a token.
 
 mod apns;
 mod fcm;
@@ -24,34 +25,35 @@ use roost_proto::storage::{PushTarget, Wake, job};
 use crate::jobs::http_client::SetupError;
 use crate::jobs::{AttemptOutcome, JobHandler};
 
-/// When a job comes back from the timetable after the first failed call. It waits there, and not in one of the few places of jobs in
-/// progress: devices with a dead address would take these from all others.
+/// Delay before a job is retried after its first failure. The job waits in the shard's timers
+/// rather than in one of the worker's few slots, which devices with dead endpoints would otherwise
+/// monopolize.
 const FIRST_RETRY_MS: u64 = 1_000;
-/// The time doubles with each further failure, up to this one.
+/// Maximum retry delay. The delay doubles with each failure until it reaches this value.
 const RETRY_MS_MAX: u64 = 30_000;
 
-/// Why a device was not woken.
+/// The reason why a push notification was not delivered.
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    /// Other nodes may have the settings, for instance while they are changed.
-    #[error("this node has no settings for the push service")]
+    /// Other nodes may have the settings, for example during a configuration change.
+    #[error("the push service is not configured on this node")]
     NotConfigured,
-    #[error("the push service does not answer")]
+    #[error("the push service did not respond")]
     NoResponse(#[source] reqwest::Error),
-    #[error("the push service answers {status}")]
+    #[error("the push service returned {status}")]
     Rejected { status: StatusCode },
-    #[error("the push service does not know the token any more")]
+    #[error("the push service no longer recognizes the token")]
     InvalidToken,
-    /// Google's server that exchanges the account's key for an access token.
-    #[error("the login at the push service failed: {0}")]
+    /// A failure at Google's token endpoint, which exchanges the account's key for an access token.
+    #[error("failed to authenticate with the push service: {0}")]
     Login(&'static str),
 }
 
 impl Error {
-    /// When a job comes back from the timetable, in milliseconds, after this number of failed attempts.
+    /// Returns the retry delay in milliseconds after this number of failed attempts.
     fn retry_delay_ms(&self, failures: u32) -> u64 {
         match self {
-            // The reason is a wrong setting, which the operator will correct some time.
+            // The cause is a misconfiguration, which the operator will fix eventually.
             Self::Rejected { status } if status.is_client_error() => {
                 RETRY_MS_MAX << failures.min(7)
             }
@@ -60,19 +62,20 @@ impl Error {
     }
 }
 
-/// The public key that a browser needs for its subscription, in base64. Empty if the nodes wake no browsers.
+/// Returns the public key that a browser needs to subscribe, in base64. Empty if Web Push is not
+/// configured.
 ///
 /// # Errors
-/// When the key's file cannot be read.
+/// Fails if the key file cannot be read.
 pub fn browser_key(settings: &Push) -> Result<String, SetupError> {
     let web = web_push::WebPush::load(settings)?;
     Ok(web.map(|web| web.public_key()).unwrap_or_default())
 }
 
-/// Checks what a client gives as its token.
+/// Validates a push token supplied by a client.
 ///
 /// # Errors
-/// The reason for the client.
+/// Returns the reason to report to the client.
 pub fn validate_token(
     settings: &Push,
     service: PushService,
@@ -86,7 +89,7 @@ pub fn validate_token(
         PushService::Webhook => !settings.webhook_url.is_empty(),
     };
     if !is_configured {
-        return Err("this service does not wake devices here");
+        return Err("this push service is not configured on this server");
     }
     let is_valid = match service {
         PushService::Apns => !token.is_empty() && token.bytes().all(|b| b.is_ascii_hexdigit()),
@@ -96,18 +99,18 @@ pub fn validate_token(
     is_valid.then_some(()).ok_or("the push token is invalid")
 }
 
-/// What a push service is told.
+/// A notification to send to a push service.
 struct Notification<'a> {
     user: &'a str,
     target: &'a PushTarget,
     urgent: bool,
-    /// The wall clock's time, milliseconds since the Unix epoch.
+    /// Wall-clock time, in milliseconds since the Unix epoch.
     now_ms: u64,
-    /// How long the service may keep the wake-up for a device that it does not reach.
+    /// Time for which the service may store the notification while the device is unreachable.
     ttl: Duration,
 }
 
-/// The push services in a node's settings.
+/// Clients for the push services that are configured on this node.
 pub struct PushClients {
     fcm: Option<fcm::Fcm>,
     apns: Option<apns::Apns>,
@@ -116,10 +119,10 @@ pub struct PushClients {
 }
 
 impl PushClients {
-    /// Reads the keys of the services that have settings.
+    /// Loads the keys of the configured services.
     ///
     /// # Errors
-    /// See [`Unusable`].
+    /// See [`SetupError`].
     pub fn load(settings: &Push) -> Result<Self, SetupError> {
         Ok(Self {
             fcm: fcm::Fcm::load(settings)?,
@@ -144,12 +147,12 @@ impl PushClients {
     }
 }
 
-/// The service, if this node has settings for it.
+/// Returns the service if it is configured on this node.
 fn configured<S>(service: Option<&S>) -> Result<&S, Error> {
     service.ok_or(Error::NotConfigured)
 }
 
-/// All push services, in the order of their numbers.
+/// All push services, in numeric order.
 pub const ALL_SERVICES: [PushService; 4] = [
     PushService::Fcm,
     PushService::Apns,
@@ -157,7 +160,8 @@ pub const ALL_SERVICES: [PushService; 4] = [
     PushService::Webhook,
 ];
 
-/// Does the wake-ups of one push service, so that a service that is down does not delay the others.
+/// Sends the notifications of a single push service, so that an outage of one service does not
+/// delay the others.
 pub struct PushHandler {
     router: Arc<Router>,
     clients: Arc<PushClients>,
@@ -165,7 +169,7 @@ pub struct PushHandler {
 }
 
 impl PushHandler {
-    /// The wake-ups of this service.
+    /// Creates the handler for `service`.
     #[must_use]
     pub fn new(router: Arc<Router>, clients: Arc<PushClients>, service: PushService) -> Self {
         // Prometheus sees no increase in a counter that first appears as 1.
@@ -179,7 +183,8 @@ impl PushHandler {
         }
     }
 
-    /// Shard time, as far as this node can tell: it may be ahead of the wall clock, but never before the job was due.
+    /// Estimates shard time, which may be ahead of the wall clock. The result is never earlier than
+    /// the job's due time.
     fn now_ms(&self, job: &ExternalJob) -> u64 {
         (self.router.context.wall_clock)().max(job.id.due_ms)
     }
@@ -224,7 +229,7 @@ impl JobHandler for PushHandler {
         if let Err(error) = sent {
             let service = self.service.as_str_name();
             let error = format!("{:#}", anyhow::Error::from(error));
-            tracing::warn!(shard = %job.shard, service, error, result, "a device was not woken");
+            tracing::warn!(shard = %job.shard, service, error, result, "failed to send a push notification");
         }
         outcome
     }
@@ -237,7 +242,7 @@ impl JobHandler for PushHandler {
     }
 }
 
-/// Calls a service, and turns its answer into a result.
+/// Sends a request to a push service and maps the response status to a result.
 async fn send_request(request: RequestBuilder) -> Result<Response, Error> {
     let response = request.send().await;
     let response = response.map_err(|error| Error::NoResponse(error.without_url()))?;

@@ -25,10 +25,11 @@ use super::jwt::SigningKey;
 use super::*;
 use crate::jobs::Worker;
 
-/// Made for this test, by `openssl genpkey -algorithm RSA`.
+/// Generated for this test with `openssl genpkey -algorithm RSA`.
 const RSA_KEY: &str = include_str!("test_key.pem");
 
-/// A server for all push services. It answers as `answer` says, and passes every request on.
+/// A mock server for all push services. It responds with a scripted status and body, and passes
+/// every request to the test.
 struct MockPushServer {
     url: String,
     requests: mpsc::Receiver<(Parts, String)>,
@@ -72,7 +73,7 @@ impl MockPushServer {
         Self { url, requests }
     }
 
-    /// The next request: its path, a header by name, and its body.
+    /// Returns the next request's path, a header lookup function, and its body.
     async fn next_request(&mut self) -> (String, impl Fn(&str) -> String + use<>, String) {
         let (head, body) = self.requests.recv().await.unwrap();
         let path = head.uri.path().to_owned();
@@ -81,7 +82,7 @@ impl MockPushServer {
     }
 }
 
-/// A file with a new P-256 key, and the public key.
+/// Writes a new P-256 key to a file. Returns the path and the public key.
 fn generate_ec_key(directory: &TempDir) -> (PathBuf, Vec<u8>) {
     let algorithm = &ring_signature::ECDSA_P256_SHA256_FIXED_SIGNING;
     let random = SystemRandom::new();
@@ -96,7 +97,7 @@ fn generate_ec_key(directory: &TempDir) -> (PathBuf, Vec<u8>) {
     (path, public.unwrap().public_key().to_vec())
 }
 
-/// The header and claims of a token, if the key has signed it.
+/// Verifies a token's signature and returns its header and claims.
 fn verify_jwt(
     token: &str,
     algorithm: &'static dyn ring::signature::VerificationAlgorithm,
@@ -169,7 +170,7 @@ async fn web_push_sends_signed_request_without_body() {
     assert!(matches!(error, Error::InvalidToken), "{error}");
 }
 
-/// Clients name the address to call, so only the services of browsers are called.
+/// Clients choose the endpoint URL, so only browser vendors' push services are allowed.
 #[test]
 fn web_push_allows_only_listed_hosts() {
     let hosts = Push::default().web_hosts;
@@ -281,8 +282,8 @@ async fn fcm_fetches_access_token_before_sending() {
     assert_eq!(body["message"]["android"]["ttl"], "60s");
 }
 
-/// Goal: a webhook that is down for a while gets the wake-up afterwards, and few calls meanwhile. Method: paused time, and jobs that
-/// are due again when their last attempt has said.
+/// A webhook that is down receives the notification later, and few calls in the meantime: a failed
+/// attempt reschedules the job.
 #[tokio::test(start_paused = true)]
 async fn retries_later_when_service_is_down() {
     let directory = tempfile::tempdir().unwrap();
@@ -326,7 +327,7 @@ async fn retries_later_when_service_is_down() {
     Worker::new(router, handler).run(jobs).await;
     let proposed = script.proposed();
     let [roost_proto::storage::command::Command::FinishJob(finish)] = &proposed[..] else {
-        panic!("one command is expected: {proposed:?}");
+        panic!("expected exactly one command: {proposed:?}");
     };
     assert_eq!(finish.retry_at_ms, NOON_MS + FIRST_RETRY_MS);
     let mut calls = 0;
@@ -335,5 +336,8 @@ async fn retries_later_when_service_is_down() {
         assert_eq!(payload["token"], "phone");
         calls += 1;
     }
-    assert_eq!(calls, 1, "it waits in the timetable, not here");
+    assert_eq!(
+        calls, 1,
+        "the retry must wait in the shard's timers, not in the worker"
+    );
 }

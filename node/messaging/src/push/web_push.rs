@@ -1,5 +1,5 @@
-//! The push services of browsers (RFC 8030). The server shows who it is with a signed token (VAPID, RFC 8292). A message without
-//! content needs no encryption.
+//! Web Push (RFC 8030). The server authenticates with a signed token (VAPID, RFC 8292). A message
+//! without content needs no encryption.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -11,7 +11,7 @@ use super::jwt::SigningKey;
 use super::{Error, Notification, send_request};
 use crate::jobs::http_client::{SetupError, client};
 
-/// Validity of a signed token. At most 24 hours (RFC 8292, section 2).
+/// Lifetime of a signed token. At most 24 hours (RFC 8292, section 2).
 const TOKEN_TTL_SECONDS: u64 = 12 * 60 * 60;
 
 pub(super) struct WebPush {
@@ -36,7 +36,8 @@ impl WebPush {
     }
 
     pub(super) async fn deliver(&self, notification: &Notification<'_>) -> Result<(), Error> {
-        // A client has chosen the address. Only listed hosts are called, because others may be in the cluster's own network.
+        // The client chose this URL. Only listed hosts are allowed, because others may be in the
+        // cluster's own network.
         let endpoint = endpoint(&self.hosts, &notification.target.token);
         let endpoint = endpoint.ok_or(Error::NotConfigured)?;
         let urgency = if notification.urgent {
@@ -53,7 +54,7 @@ impl WebPush {
             .header(header::CONTENT_LENGTH, 0)
             .header("TTL", notification.ttl.as_secs())
             .header("Urgency", urgency)
-            // A newer wake-up replaces one that has not arrived.
+            // A newer notification replaces one that has not been delivered yet.
             .header("Topic", "messages");
         match send_request(request).await {
             Err(Error::Rejected { status }) if status == StatusCode::NOT_FOUND => {
@@ -78,7 +79,8 @@ impl WebPush {
     }
 }
 
-/// The address of a subscription, if it is at one of these hosts. `*.push.example` stands for all hosts that end so.
+/// Returns a subscription's endpoint URL if its host is one of `hosts`. `*.push.example` matches
+/// every host with that suffix.
 pub(super) fn endpoint(hosts: &[String], token: &str) -> Option<Url> {
     let url = Url::parse(token).ok()?;
     let host = url.host_str()?;

@@ -1,4 +1,4 @@
-//! A webhook: any program that answers HTTP requests.
+//! Push notifications through a webhook, which can be any HTTP server.
 
 use reqwest::Client;
 use roost_base::config::Push;

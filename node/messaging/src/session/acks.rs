@@ -1,6 +1,6 @@
-//! A client's acknowledgements, read marks and receipt acknowledgements. They are proposed one at a time. An acknowledgement
-//! may overtake read marks, never the reverse. Waiting acknowledgements merge into one. Receipt acknowledgements have a delay
-//! of their own.
+//! A client's acks, read marks and receipt acks. They are proposed one at a time. An ack may
+//! overtake read marks, but never the reverse. Pending acks are merged into one. Receipt acks have
+//! their own delay.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -22,24 +22,27 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::SessionContext;
 
-/// Maximum number of waiting read marks; more are rejected. Acknowledgements merge into one.
+/// Maximum number of pending read marks; additional ones are rejected. Acks are merged into one.
 const PENDING_MAX: usize = 256;
 
-/// What the client has acknowledged or marked as read, and is not yet committed.
+/// The client's acks and read marks that are not yet committed.
 pub(super) struct Acks {
     context: Arc<SessionContext>,
     pending: VecDeque<PendingAck>,
-    /// The revision up to which the client has all receipts, and the delay of its acknowledgement. No user waits for it.
+    /// The revision up to which the client has all receipts, and the linger of its ack. No user is
+    /// waiting for this ack.
     receipts: Option<(u64, Linger)>,
-    /// Delays acknowledgements, so that several merge into one command. After a pause the first one leaves at once, so that the
-    /// sender of an occasional message soon sees it delivered.
+    /// Delays acks so that several merge into one command. The first ack after an idle period is
+    /// proposed immediately, so that the sender of an occasional message sees it delivered
+    /// promptly.
     linger: Linger,
     timer: Option<Pin<Box<Sleep>>>,
     in_flight: Option<BoxFuture<'static, Option<Frame>>>,
 }
 
 enum PendingAck {
-    /// `client_waits`: the client receives a backlog, and sends its next acknowledgement only after the answer to this one.
+    /// `client_waits`: the client is receiving a backlog, and sends its next ack only after the
+    /// response to this one.
     Ack {
         cursor: Cursor,
         client_waits: bool,
@@ -60,10 +63,11 @@ impl Acks {
         }
     }
 
-    /// The client has everything up to `cursor`; the caller has checked that it was handed out. `client_waits`: the client
-    /// receives a backlog.
+    /// Records that the client has everything up to `cursor`, which the caller has verified was
+    /// sent. `client_waits`: the client is receiving a backlog.
     pub(super) fn ack(&mut self, cursor: Cursor, client_waits: bool) {
-        // The merged acknowledgement is proposed before read marks that came in between. They only need it to come first.
+        // The merged ack is proposed before any read marks that arrived in between. They only
+        // require that it comes first.
         let merged = self.pending.iter_mut().find_map(|mark| match mark {
             PendingAck::Ack {
                 cursor: last,
@@ -83,7 +87,8 @@ impl Acks {
         }
     }
 
-    /// The client has read a conversation up to `mark`. Returns an answer only if the mark is rejected.
+    /// Records that the client has read a conversation up to `mark`. Returns a response only if the
+    /// mark is rejected.
     pub(super) fn read(&mut self, mark: ReadMark) -> Option<ReadResponse> {
         let reject = |mark: ReadMark, error: Error| {
             Some(ReadResponse {
@@ -101,41 +106,38 @@ impl Acks {
         if self.pending.len() >= PENDING_MAX {
             return reject(
                 mark,
-                client_errors::retryable(
-                    Code::Overloaded,
-                    "too many read marks are unanswered",
-                    50,
-                ),
+                client_errors::retryable(Code::Overloaded, "too many pending read marks", 50),
             );
         }
         self.enqueue(PendingAck::Read(mark));
         None
     }
 
-    /// The client has all receipts up to this revision.
+    /// Records that the client has all receipts up to this revision.
     pub(super) fn receipts(&mut self, revision: u64) {
         let first = || (revision, Linger::start());
         let (last, _) = self.receipts.get_or_insert_with(first);
         *last = revision.max(*last);
     }
 
-    /// Proposes the next command and returns the answer for the client, if there is one. Waits for ever while there is no
-    /// command.
+    /// Proposes the next command and returns the response for the client, if any. Stays pending
+    /// while there is no command.
     pub(super) async fn next(&mut self) -> Option<Frame> {
         if self.in_flight.is_none() {
             let mark = self.next_due().await;
             self.in_flight = Some(self.propose(mark));
         }
-        // The future is kept until it is done, because the caller may drop this call at any await.
+        // The future is stored until it completes, because the caller may cancel this call at any
+        // await.
         let response = self.in_flight.as_mut()?.await;
         self.in_flight = None;
         response
     }
 
-    /// The next mark, when it is due. Waits for ever while there is none.
+    /// Returns the next item once it is due. Stays pending while there is none.
     async fn next_due(&mut self) -> PendingAck {
         loop {
-            // The usual case: most sessions are idle, and this runs again after each frame.
+            // Fast path: most sessions are idle, and this runs after every frame.
             if self.pending.is_empty() && self.receipts.is_none() {
                 return std::future::pending().await;
             }
@@ -159,7 +161,8 @@ impl Acks {
         }
     }
 
-    /// Whether only one acknowledgement waits, soon after the last one, and the client does not wait for its answer.
+    /// Whether the only pending item is an ack that closely follows the previous one and whose
+    /// response the client is not waiting for.
     fn should_linger(&self) -> bool {
         let is_ack = matches!(
             self.pending.front(),
@@ -171,7 +174,8 @@ impl Acks {
         is_ack && self.pending.len() == 1 && !self.linger.is_elapsed()
     }
 
-    /// One timer serves the whole session. A new one would have to be registered after every other event of the session.
+    /// Sleeps on a timer that is reused for the whole session. A new timer would have to be
+    /// registered after every other session event.
     async fn wait_until(&mut self, deadline: Instant) {
         let timer = self
             .timer
@@ -210,7 +214,7 @@ impl Acks {
                         device: context.identity.device,
                         revision,
                     });
-                    // The client gets no answer: receipts that are not acknowledged are sent again.
+                    // The client gets no response: unacknowledged receipts are simply resent.
                     drop(context.propose(encode_lingering(command)).await);
                     None
                 }
@@ -219,8 +223,8 @@ impl Acks {
     }
 }
 
-/// Acknowledgements are proposed even after the client has disconnected: the senders wait for their receipts, and the client may
-/// stay away for long.
+/// Acks are proposed even after the client has disconnected, because senders are waiting for their
+/// receipts and the client may stay offline for a long time.
 impl Drop for Acks {
     fn drop(&mut self) {
         let pending = std::mem::take(&mut self.pending);
@@ -231,7 +235,7 @@ impl Drop for Acks {
         let acks = pending.into_iter();
         let acks = acks.filter(|mark| matches!(mark, PendingAck::Ack { .. }));
         proposals.extend(acks.map(|ack| self.propose(ack)));
-        // When the process ends there is no runtime.
+        // There is no runtime while the process is exiting.
         if !proposals.is_empty()
             && let Ok(runtime) = Handle::try_current()
         {
@@ -308,7 +312,7 @@ async fn propose_read_mark(context: &SessionContext, mark: ReadMark) -> ReadResp
 fn to_client_error(outcome: Result<Outcome, router::Error>) -> Error {
     match outcome.map(|outcome| outcome.outcome) {
         Ok(Some(outcome::Outcome::Rejected(error))) => error,
-        Ok(_) => client_errors::retryable(Code::Internal, "unexpected answer from the leader", 0),
+        Ok(_) => client_errors::retryable(Code::Internal, "unexpected response from the leader", 0),
         Err(error) => client_errors::from_router(&error),
     }
 }

@@ -11,7 +11,8 @@ use roost_proto::storage::{AckOutcome, Done};
 use super::*;
 use crate::session::tests::context;
 
-/// Commits acknowledgements in steps of at most `step` entries, and every other command whole.
+/// Returns a shard that commits acks in steps of at most `step` entries, and every other command in
+/// one step.
 fn committing_shard(step: u64) -> Arc<MockPeers> {
     let reached = AtomicU64::new(0);
     Arc::new(MockPeers::new(move |_, request| {
@@ -49,7 +50,7 @@ fn mark(seq: u64) -> ReadMark {
     }
 }
 
-/// The proposed commands in short form.
+/// Returns the proposed commands in short form.
 fn proposed_commands(script: &MockPeers) -> Vec<String> {
     let commands = script.proposed().into_iter();
     let formatted = commands.map(|command| match command {
@@ -59,7 +60,7 @@ fn proposed_commands(script: &MockPeers) -> Vec<String> {
         }
         command::Command::Read(read) => format!("read {}", read.up_to.unwrap().seq),
         command::Command::ReceiptAck(ack) => format!("receipts {}", ack.revision),
-        other => panic!("not a command of a session: {other:?}"),
+        other => panic!("not a session command: {other:?}"),
     });
     formatted.collect()
 }
@@ -91,7 +92,7 @@ async fn merges_frames_received_during_proposal_in_order() {
     let script = committing_shard(100);
     let mut acks = acks(&script);
     acks.ack(cursor(1), false);
-    assert!(acks.next().now_or_never().is_none(), "it is on its way");
+    assert!(acks.next().now_or_never().is_none(), "the ack is in flight");
     acks.ack(cursor(2), false);
     acks.ack(cursor(3), false);
     assert_eq!(acks.read(mark(3)), None);
@@ -101,21 +102,21 @@ async fn merges_frames_received_during_proposal_in_order() {
     assert_eq!(
         next_acked_seq(&mut acks).await,
         1,
-        "a dropped call loses nothing"
+        "a canceled call loses nothing"
     );
     assert_eq!(next_acked_seq(&mut acks).await, 4);
     assert!(matches!(acks.next().await, Some(Frame::Read(response)) if response.error.is_none()));
     assert!(acks.next().now_or_never().is_none());
     acks.ack(cursor(5), false);
     assert_eq!(proposed_commands(&script), ["ack 1", "ack 4", "read 3"]);
-    assert_eq!(acks.next().await, None, "receipts have no answer");
+    assert_eq!(acks.next().await, None, "receipt acks have no response");
     assert_eq!(next_acked_seq(&mut acks).await, 5);
     assert!(acks.is_idle());
     assert_eq!(proposed_commands(&script)[3..], ["receipts 9", "ack 5"]);
 }
 
-/// Goal: a client that gets single messages acknowledges several at once. No acknowledgement is delayed for longer than
-/// `Linger::DELAY`, and none that other commands wait for is delayed at all.
+/// The acks of a client that receives single messages are batched. No ack is delayed for longer
+/// than `Linger::DELAY`, and an ack that other commands depend on is not delayed at all.
 #[tokio::test(start_paused = true)]
 async fn acks_linger_unless_urgent() {
     let script = committing_shard(1_000);
@@ -135,7 +136,11 @@ async fn acks_linger_unless_urgent() {
     assert_eq!(next_acked_seq(&mut acks).await, 100);
     acks.ack(cursor(101), false);
     assert_eq!(acks.read(mark(101)), None);
-    assert_eq!(next_acked_seq(&mut acks).await, 101, "a read mark needs it");
+    assert_eq!(
+        next_acked_seq(&mut acks).await,
+        101,
+        "a read mark depends on this ack"
+    );
     assert!(matches!(acks.next().await, Some(Frame::Read(_))));
     assert!(
         started.elapsed() < Linger::DELAY / 2,
@@ -154,7 +159,8 @@ async fn acks_linger_unless_urgent() {
     );
 }
 
-/// Receipt acknowledgements are delayed also after a pause, but are proposed on time, however busy the session is.
+/// Receipt acks linger even after an idle period, but are proposed on time however busy the session
+/// is.
 #[tokio::test(start_paused = true)]
 async fn due_receipt_acks_are_proposed_first() {
     let script = committing_shard(100);
@@ -171,7 +177,7 @@ async fn due_receipt_acks_are_proposed_first() {
         },
         false,
     );
-    assert_eq!(acks.next().await, None, "receipts have no answer");
+    assert_eq!(acks.next().await, None, "receipt acks have no response");
     assert_eq!(
         (
             next_acked_seq(&mut acks).await,
@@ -182,7 +188,8 @@ async fn due_receipt_acks_are_proposed_first() {
     assert_eq!(proposed_commands(&script), ["receipts 3", "ack 1", "ack 1"]);
 }
 
-/// Goal: a client that receives a backlog, and receipts at the same time, is not slowed down by the delay of the receipts.
+/// The linger of receipt acks does not slow down a client that receives a backlog and receipts at
+/// the same time.
 #[tokio::test(start_paused = true)]
 async fn backlog_acks_do_not_wait_for_receipt_acks() {
     let script = committing_shard(1_000);
@@ -196,14 +203,14 @@ async fn backlog_acks_do_not_wait_for_receipt_acks() {
     assert!(started.elapsed() < Linger::DELAY, "{:?}", started.elapsed());
 }
 
-/// Goal: acknowledgements survive a broken connection. Otherwise senders would see their messages as delivered only when the
-/// device is back. Method: one is on its way and another waits when the session ends.
+/// Acks that are in flight or pending survive a lost connection. Otherwise senders would not see
+/// their messages as delivered until the device reconnects.
 #[tokio::test(start_paused = true)]
 async fn proposes_pending_acks_after_session_ends() {
     let script = committing_shard(100);
     let mut acks = acks(&script);
     acks.ack(cursor(1), false);
-    assert!(acks.next().now_or_never().is_none(), "it is on its way");
+    assert!(acks.next().now_or_never().is_none(), "the ack is in flight");
     acks.ack(cursor(2), false);
     let tasks = acks.context.tasks.clone();
     drop(acks);
@@ -212,7 +219,8 @@ async fn proposes_pending_acks_after_session_ends() {
     assert_eq!(proposed_commands(&script), ["ack 1", "ack 2"]);
 }
 
-/// The queue stays bounded when a client alternates between acknowledgements, receipts and read marks while nothing is answered.
+/// The queue stays bounded when a client alternates between acks, receipt acks and read marks while
+/// no response arrives.
 #[tokio::test(start_paused = true)]
 async fn queue_stays_bounded_with_alternating_frames() {
     let script = committing_shard(10_000);

@@ -1,6 +1,7 @@
-//! Signals: what may be lost, such as that somebody is online or writes.
+//! Ephemeral events: best-effort presence and typing notifications.
 //!
-//! A task of its own sends the signals of a session, once there are any, so that they never delay messages.
+//! A separate task, spawned on first use, sends a session's events so that they never delay
+//! messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,26 +17,26 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::SessionContext;
 use crate::accounts::ephemeral::{Audience, request, send};
 
-/// Signals of a session that wait. Further ones are dropped.
+/// Maximum number of queued ephemeral events per session. Additional ones are dropped.
 const PENDING_MAX: usize = 32;
 
-/// The shortest time between two announcements of a presence.
+/// Minimum interval between presence announcements.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A device that connects again within this time has not left.
+/// Time within which a device can reconnect without appearing offline.
 const OFFLINE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Bytes of the texts in a presence.
+/// Maximum total size of a presence's text fields, in bytes.
 const PRESENCE_BYTES_MAX: usize = 2048;
 
-/// The signals of one session.
+/// The ephemeral events of one session.
 pub(super) struct EphemeralEvents {
     context: Arc<SessionContext>,
-    /// `None` until there is a signal: most sessions never send any.
+    /// `None` until the first event, because most sessions never send any.
     sender: Option<Box<SenderHandle>>,
 }
 
-/// The way to the task that sends.
+/// Channels to the sender task.
 struct SenderHandle {
     presence: watch::Sender<Presence>,
     events: mpsc::Sender<Box<EphemeralRequest>>,
@@ -49,7 +50,8 @@ impl EphemeralEvents {
         }
     }
 
-    /// Sends a signal of the client. A presence without a recipient is for every contact that may see it.
+    /// Sends an event from the client. A presence without a recipient goes to every contact who may
+    /// see it.
     pub(super) fn send(&mut self, event: EphemeralEvent) {
         let is_presence = matches!(event.event, Some(ephemeral_event::Event::Presence(_)));
         match event.event {
@@ -57,13 +59,13 @@ impl EphemeralEvents {
             Some(ephemeral_event::Event::Presence(presence)) if event.to.is_empty() => {
                 self.sender().presence.send_replace(presence);
             }
-            // Only the server itself sends these.
+            // Only the server may send these.
             Some(ephemeral_event::Event::Pubsub(_) | ephemeral_event::Event::Iq(_)) => {}
             other => self.enqueue(event.to, other, is_presence),
         }
     }
 
-    /// Takes a signal for the client. Returns what the client gets.
+    /// Handles an event addressed to the client. Returns the event to deliver, if any.
     pub(super) fn handle_incoming(&mut self, request: EphemeralRequest) -> Option<EphemeralEvent> {
         let event = request.event?;
         let identity = &self.context.identity;
@@ -85,7 +87,7 @@ impl EphemeralEvents {
 
     fn enqueue(&mut self, to: String, event: Option<ephemeral_event::Event>, wants_presence: bool) {
         let outgoing = request(&self.context.identity, to, event, wants_presence);
-        // A full queue drops the signal.
+        // The event is dropped if the queue is full.
         let _ = self.sender().events.try_send(Box::new(outgoing));
     }
 
@@ -112,7 +114,7 @@ fn is_too_long(presence: &Presence) -> bool {
     fields.iter().map(|text| text.len()).sum::<usize>() > PRESENCE_BYTES_MAX
 }
 
-/// Sends signals until the session has ended, and then tells the contacts that the user has left.
+/// Sends events until the session ends, and then notifies the contacts that the user is offline.
 async fn run_sender(
     context: Arc<SessionContext>,
     mut presence: watch::Receiver<Presence>,
@@ -122,7 +124,7 @@ async fn run_sender(
     loop {
         tokio::select! {
             Ok(current) = next_presence(&mut presence, next_at) => {
-                // Boxed, because every session that is online has this task, and seldom announces anything.
+                // Boxed, because every online session has this task but rarely announces anything.
                 match Box::pin(announce(&context, &announced, &current)).await {
                     Ok(()) => announced = current,
                     // Retried for as long as the session lasts.
@@ -142,7 +144,8 @@ async fn run_sender(
     Box::pin(announce_offline(&context)).await;
 }
 
-/// Tells the contacts the new presence of the user. Fails while the user's fan-out rate is in debt.
+/// Announces the user's new presence to their contacts. Fails while the user's fan-out rate is in
+/// debt.
 async fn announce(
     context: &SessionContext,
     announced: &Presence,
@@ -167,7 +170,7 @@ async fn announce(
     Ok(())
 }
 
-/// Tells the contacts that the user has left, unless the device is back.
+/// Notifies the contacts that the user is offline, unless the device has reconnected.
 async fn announce_offline(context: &SessionContext) {
     let (router, identity) = (&*context.router, &context.identity);
     let audience = Audience::load(router, identity).await;
@@ -183,7 +186,7 @@ async fn announce_offline(context: &SessionContext) {
     }
 }
 
-/// Notes when the user was last seen.
+/// Records when the user was last seen.
 async fn record_last_seen(context: &SessionContext) {
     let touch = command::Command::TouchDevice(TouchDevice {
         user: context.identity.user.to_string(),
@@ -191,11 +194,11 @@ async fn record_last_seen(context: &SessionContext) {
         has_left: true,
     });
     if let Err(error) = context.propose(encode_lingering(touch)).await {
-        tracing::debug!(%error, "it is not noted when a user was last seen");
+        tracing::debug!(%error, "failed to record when a user was last seen");
     }
 }
 
-/// The next presence, but not before this time. An error: the session has ended.
+/// Returns the next presence, no earlier than `not_before`. Fails if the session has ended.
 async fn next_presence(
     presence: &mut watch::Receiver<Presence>,
     not_before: Instant,

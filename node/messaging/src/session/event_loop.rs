@@ -1,4 +1,5 @@
-//! The loop of one session: it hands each frame of the client to the part that it is for, and passes on what the parts answer.
+//! A session's event loop: dispatches each client frame to the responsible component and forwards
+//! the responses.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,26 +22,27 @@ use super::sends::{self, Sends};
 use super::{FrameReadError, SessionContext};
 use crate::limiter::DeviceRate;
 
-/// A session ends when its client reads so little for this long that nothing can be pushed to it.
+/// Time for which a client may read too slowly to receive any push before its session is closed.
 const SLOW_CONSUMER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum length of an id or name that an answer repeats. Valid ids and names are far shorter: see [`roost_base::types`].
+/// Maximum length of an id or name that a response echoes. Valid ids and names are much shorter:
+/// see [`roost_base::types`].
 const ECHOED_BYTES_MAX: usize = 128;
 
-/// Why a session ended, as a metric label.
+/// The reason why a session ended, as a metric label.
 pub(super) type CloseReason = &'static str;
 
-/// A session whose device has logged in.
+/// An authenticated session.
 pub(super) struct Session<'a> {
     context: Arc<SessionContext>,
-    /// Set by the first frame that is charged: most sessions send none.
+    /// Initialized by the first frame that is charged, because most sessions send none.
     rate: Option<DeviceRate>,
     sends: Sends,
     acks: Acks,
     ephemeral: EphemeralEvents,
     receive: ReceiveState,
     outgoing: &'a Outgoing,
-    /// Since when at least half of the queue of outgoing frames has been full.
+    /// Time since which the outgoing queue has been at least half full.
     congested_since: Option<Instant>,
 }
 
@@ -76,7 +78,8 @@ impl<'a> Session<'a> {
                     },
                     Some(Err(FrameReadError::Connection)) => return "broken",
                     Some(Err(FrameReadError::Frame(error))) => return self.close(error),
-                    // `finish` is called behind the loop. Awaiting it here would make the future of every session larger.
+                    // `finish` is called after the loop. Awaiting it here would make every
+                    // session's future larger.
                     None => break,
                 },
                 responses = self.sends.next() => {
@@ -98,7 +101,7 @@ impl<'a> Session<'a> {
             if self.outgoing.has_failed() || self.is_slow_consumer() {
                 return self.close(client_errors::retryable(
                     Code::SlowConsumer,
-                    "the client does not read the frames that it is sent",
+                    "the client is not reading the frames sent to it",
                     0,
                 ));
             }
@@ -106,8 +109,8 @@ impl<'a> Session<'a> {
         self.finish().await
     }
 
-    /// Whether nothing could be pushed for [`UNREAD_MAX`], because the client reads too little. Such a client would not learn
-    /// that its device was removed, and would continue to send.
+    /// Whether the client has read too slowly to receive any push for [`SLOW_CONSUMER_TIMEOUT`].
+    /// Such a client would not learn that its device was removed, and would keep sending.
     fn is_slow_consumer(&mut self) -> bool {
         if self.outgoing.has_capacity() {
             self.congested_since = None;
@@ -117,7 +120,8 @@ impl<'a> Session<'a> {
         since.elapsed() > SLOW_CONSUMER_TIMEOUT
     }
 
-    /// The client has closed its sending side. What it has sent is still answered, as long as it reads.
+    /// Responds to the outstanding requests of a client that has closed its sending side, for as
+    /// long as it reads.
     async fn finish(&mut self) -> CloseReason {
         while !(self.outgoing.has_failed() || self.is_idle()) {
             let responses: Vec<Out> = tokio::select! {
@@ -137,7 +141,7 @@ impl<'a> Session<'a> {
 
     fn on_frame(&mut self, frame: ClientFrame) -> Result<Option<Out>, roost_proto::v1::Error> {
         if echoed_bytes(&frame) > ECHOED_BYTES_MAX {
-            let reason = "an id or a name is longer than 128 bytes";
+            let reason = "an id or name is longer than 128 bytes";
             return Err(client_errors::permanent(Code::Invalid, reason));
         }
         self.receive.on_client_frame();
@@ -174,17 +178,18 @@ impl<'a> Session<'a> {
                     "Hello may be sent only once",
                 ));
             }
-            // A frame of a later version. It is rejected, because ignoring it could lose a message.
+            // A frame from a newer protocol version. It is rejected, because ignoring it could lose
+            // a message.
             None => {
                 return Err(client_errors::permanent(
                     Code::Invalid,
-                    "the frame is empty, or of a type that this server does not know",
+                    "the frame is empty or has a type that this server does not support",
                 ));
             }
         })
     }
 
-    /// Charges a frame to the message rate of its user.
+    /// Charges a frame to the user's message rate.
     fn charge(&mut self, cost: MessageCost) -> Result<(), roost_proto::v1::Error> {
         let (rates, identity) = (&self.context.limiter.rates, &self.context.identity);
         if self.rate.is_none() {
@@ -207,7 +212,7 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Returns the response to a frame that exceeds the rate, if the frame has one.
+/// Returns the response to a rate-limited frame, if its type has one.
 fn rejection_frame(frame: In, error: roost_proto::v1::Error) -> Option<Out> {
     match frame {
         In::Send(send) => Some(Out::Send(sends::reject(send.id, send.to, error))),
@@ -220,8 +225,8 @@ fn rejection_frame(frame: In, error: roost_proto::v1::Error) -> Option<Out> {
     }
 }
 
-/// Bytes of a frame that its answer repeats. The queue of answers is bounded by number, not by bytes, so each answer must be
-/// small.
+/// Returns the number of bytes of a frame that its response echoes. The response queue is bounded
+/// by count, not by bytes, so each response must be small.
 fn echoed_bytes(frame: &ClientFrame) -> usize {
     match &frame.frame {
         Some(In::Send(send)) => send.id.len().max(send.to.len()),
@@ -230,8 +235,8 @@ fn echoed_bytes(frame: &ClientFrame) -> usize {
     }
 }
 
-/// The next push, once the client has read enough to make room for it. A session that only sends gets no pushes but its end,
-/// which needs no room.
+/// Returns the next push once the outgoing queue has capacity for it. The only push to a send-only
+/// session is its termination, which needs no capacity.
 async fn next_push(receive: &mut ReceiveState, outgoing: &Outgoing) -> ReceiveEvent {
     if receive.receives_pushes() {
         outgoing.wait_for_capacity().await;

@@ -1,4 +1,5 @@
-//! How a session begins: the client sends hello, and the server authenticates the device and answers with a welcome.
+//! The session handshake: the client sends `Hello`, and the server authenticates the device and
+//! responds with `Welcome`.
 
 use std::time::Duration;
 
@@ -17,24 +18,25 @@ use super::{
 };
 use crate::accounts::{Accounts, Credential, Identity};
 
-/// A session that has sent no hello within this time ends. On every port, a connection that has made no valid request within this
-/// time is closed. It is enough for a phone with a bad connection, and strangers do not hold files for long.
+/// Time within which a session must send `Hello`. On every port, a connection that has made no
+/// valid request within this time is closed. It is long enough for a phone with a poor connection,
+/// and short enough that unauthenticated clients do not tie up file descriptors.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of `Attach.received_seqs` that are read.
 const RECEIVED_SEQS_MAX: usize = 32;
 
-/// An authenticated session, before it runs.
+/// An authenticated session that has not started running yet.
 pub(super) struct Login {
     pub(super) identity: Identity,
     pub(super) welcome: Welcome,
     pub(super) purpose: SessionMode,
     pub(super) has_other_devices: bool,
-    /// The user's lookup budget may be spent.
+    /// Whether the user's lookup budget may be exhausted.
     pub(super) is_restricted: bool,
 }
 
-/// Waits for hello and checks it. Returns `None` if the client disconnected before.
+/// Waits for `Hello` and authenticates it. Returns `None` if the client disconnects first.
 pub(super) async fn open<S>(
     accounts: &Accounts,
     settings: &SessionSettings,
@@ -46,7 +48,7 @@ where
 {
     let first = tokio::time::timeout(HELLO_TIMEOUT, incoming.next())
         .await
-        .map_err(|_| client_errors::permanent(Code::Invalid, "no Hello was received in time"))?;
+        .map_err(|_| client_errors::permanent(Code::Invalid, "timed out waiting for Hello"))?;
     let hello = match first {
         None | Some(Err(FrameReadError::Connection)) => return Ok(None),
         Some(Err(FrameReadError::Frame(error))) => return Err(error),
@@ -92,7 +94,7 @@ async fn handle_hello(
         }
         None => committed,
     };
-    // A session that attaches later would miss it if the budget were spent meanwhile.
+    // A session that attaches later would not notice if the budget were exhausted in the meantime.
     let is_restricted =
         authenticated.is_restricted || attach.is_some_and(|attach| attach.on_first_frame);
     let purpose = SessionMode {
@@ -155,8 +157,8 @@ fn is_foreign(authenticated: &Authenticated, seq: u64) -> bool {
     shard::is_foreign(&authenticated.lost, authenticated.newest_seq, seq)
 }
 
-/// Commits the cursor of a hello before anything is pushed. It is an acknowledgement whose answer the client may never have
-/// received.
+/// Commits the cursor in a `Hello` before anything is pushed. It stands for an ack whose response
+/// the client may never have received.
 async fn commit_claimed_cursor(
     router: &Router,
     identity: &Identity,
@@ -179,13 +181,14 @@ async fn commit_claimed_cursor(
             .map_err(|error| client_errors::from_router(&error))?;
         match outcome.outcome {
             Some(outcome::Outcome::Ack(ack)) if ack.more => {}
-            // Do not use the cursor of the answer: it may have moved past expired messages, and the client must be told of them.
+            // Do not use the response's cursor: it may have advanced past expired messages, which
+            // must be reported to the client.
             Some(outcome::Outcome::Ack(_)) => return Ok(claimed),
             Some(outcome::Outcome::Rejected(error)) => return Err(error),
             _ => {
                 return Err(client_errors::permanent(
                     Code::Internal,
-                    "unexpected answer from the leader",
+                    "unexpected response from the leader",
                 ));
             }
         }
@@ -269,8 +272,8 @@ mod tests {
         }
     }
 
-    /// Regression: the message directly behind a client's cursor had expired. The session began behind that message, and the
-    /// client was never told of it. Found by the simulation.
+    /// Regression: when the message right after a client's cursor had expired, the session started
+    /// after that message and the client was never notified of it. Found by the simulation.
     #[tokio::test]
     async fn session_starts_at_client_cursor() {
         let at = |seq| Cursor {

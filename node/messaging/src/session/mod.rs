@@ -1,10 +1,11 @@
-//! Sessions: each is one connection of a device, independent of the protocol.
+//! Sessions: one per device connection, independent of the wire protocol.
 //!
-//! A session is one task ([`event_loop`]) in one of the node's [`slots`]. It sends ([`sends`]), receives ([`receive`]: its attachment and window)
-//! and acknowledges ([`acks`]). [`ephemeral`] may be lost: who is online, and who writes. [`rebalance`] evens out the sessions of the
-//! nodes.
-//! The edge only turns bytes into [`ClientFrame`]s, and [`ServerFrame`]s into bytes. All lasting state is in the shards: if a
-//! session dies, the client continues at any other node, from its cursor and with its unanswered ids.
+//! A session is one task ([`event_loop`]) that occupies one of the node's [`slots`]. It sends
+//! ([`sends`]), receives ([`receive`]: its attachment and window) and acknowledges ([`acks`]).
+//! [`ephemeral`] handles best-effort presence and typing events. [`rebalance`] evens out the number
+//! of sessions across nodes. The edge only decodes bytes into [`ClientFrame`]s and encodes
+//! [`ServerFrame`]s. All durable state is in the shards: if a session dies, the client resumes on
+//! any other node from its cursor and with its pending ids.
 
 mod acks;
 mod ephemeral;
@@ -45,45 +46,50 @@ use tokio_util::task::TaskTracker;
 use crate::accounts::{Accounts, Identity};
 use crate::limiter::Limiter;
 
-/// Maximum number of sends of one session that wait for their answer: several full batches for a sender with long round trips.
-/// Beyond it, further sends get the retryable `OVERLOADED`.
+/// Maximum number of in-flight sends per session: enough for several full batches from a sender
+/// with a long round-trip time. Additional sends get a retryable `OVERLOADED`.
 const IN_FLIGHT_MAX: u32 = 1024;
 
-/// The same for sends to one recipient, so that a recipient whose shard does not answer leaves room for other recipients.
+/// Maximum number of in-flight sends per session to one recipient, so that a recipient whose shard
+/// does not respond leaves capacity for other recipients.
 const CONVERSATION_IN_FLIGHT_MAX: u32 = IN_FLIGHT_MAX / 4;
 
-/// Entries that may be sent to a client before it acknowledges them: the default window, and the largest that a client may ask
-/// for. At a full window, pushes stop until the client acknowledges.
+/// Maximum number of unacknowledged entries sent to a client. This is both the default window and
+/// the largest that a client may request. When the window is full, pushes stop until the client
+/// acknowledges.
 pub const WINDOW_ENTRIES_MAX: u32 = 1024;
 
-/// The same in bytes of message bodies. It holds several of the largest messages, and a single larger entry is still sent.
+/// Maximum window in bytes of message bodies. It holds several maximum-size messages, and a single
+/// larger entry is still sent.
 const WINDOW_BYTES_MAX: u64 = 4 << 20;
 
-/// The largest window of a session within this process, in entries and in bytes. A webhook looks
-/// this far ahead for chats that are not stuck. The bytes exceed one user's default burst.
+/// Maximum window of an in-process session, in entries and in bytes. A webhook reads this far ahead
+/// to find chats that are not blocked. The byte limit exceeds one user's default burst.
 pub const LOCAL_WINDOW_MAX: (u32, u64) = (4096, 16 << 20);
 
-/// Each further session of a user on a node gets half the window of the one before, down to this.
+/// Minimum window in bytes. Each additional session of a user on a node gets half the window of the
+/// previous one, down to this value.
 const WINDOW_BYTES_MIN: u64 = 256 << 10;
 
-/// Frames that wait for a client that does not read. At half of it, pushes stop; the other half has room for the answers to
-/// [`IN_FLIGHT_MAX`] sends. Beyond it the session ends with `SLOW_CONSUMER`.
+/// Maximum number of frames buffered for a client that is not reading. Pushes stop at half of this;
+/// the other half leaves space for the responses to [`IN_FLIGHT_MAX`] sends. Beyond the limit, the
+/// session is closed with `SLOW_CONSUMER`.
 const OUTGOING_FRAMES_MAX: usize = 4096;
 
 /// All sessions of this node.
 pub struct Sessions {
-    /// The way to every shard.
+    /// Routes requests to the shards.
     pub router: Arc<Router>,
-    /// The accounts of all users. Sessions log in here.
+    /// The account service, through which sessions log in.
     pub accounts: Arc<Accounts>,
-    /// The budgets of all users.
+    /// Enforces all users' budgets.
     pub limiter: Arc<Limiter>,
     settings: Arc<SessionSettings>,
     open: Arc<Mutex<OpenSessions>>,
-    /// Set when the node stops. Every session then sends its client to another node.
+    /// Set during shutdown. Every session then redirects its client to another node.
     is_draining: AtomicBool,
-    /// Wakes all sessions when the node stops, or the one that has waited for the longest time, which then sends its client to a
-    /// node with fewer sessions.
+    /// Wakes all sessions on shutdown. For rebalancing, wakes only the longest-waiting session,
+    /// which then redirects its client to a node with fewer sessions.
     redirect_signal: Notify,
     tasks: TaskTracker,
 }
@@ -96,7 +102,7 @@ struct SessionSettings {
     in_flight_max: u32,
     /// [`CONVERSATION_IN_FLIGHT_MAX`]; lower in tests.
     conversation_in_flight_max: u32,
-    /// Time-out of a request to the cluster.
+    /// Timeout for a request to the cluster.
     request_timeout: Duration,
 }
 
@@ -113,22 +119,23 @@ impl SessionSettings {
     }
 }
 
-/// What the parts of one session share: the identity of its device, and the services of its node.
+/// State shared by the components of one session: its device's identity and its node's services.
 struct SessionContext {
     router: Arc<Router>,
     settings: Arc<SessionSettings>,
     limiter: Arc<Limiter>,
     identity: Identity,
-    /// Whether the user has other devices, which get copies of what this device sends. Each attachment tells it anew.
+    /// Whether the user has other devices, which get copies of what this device sends. Each
+    /// attachment updates it.
     has_other_devices: AtomicBool,
-    /// Whether the user's lookup budget may be spent. Each attachment updates it.
+    /// Whether the user's lookup budget may be exhausted. Each attachment updates it.
     is_restricted: AtomicBool,
-    /// For work that continues after the session has ended.
+    /// Tracks work that outlives the session.
     tasks: TaskTracker,
 }
 
 impl SessionContext {
-    /// Time-out of a request to the cluster.
+    /// Returns the timeout for a request to the cluster.
     fn timeout(&self) -> Duration {
         self.settings.request_timeout
     }
@@ -142,7 +149,7 @@ impl SessionContext {
     }
 }
 
-/// Why a client is better served by another node.
+/// The reason for redirecting a client to another node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RedirectReason {
     Stopping,
@@ -164,18 +171,18 @@ impl RedirectReason {
     }
 }
 
-/// Why no further frame of a client can be read.
+/// The reason why no more frames can be read from a client.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FrameReadError {
-    /// The connection broke.
+    /// The connection was lost.
     Connection,
-    /// The client sent something that cannot be decoded. The error is sent to the client: without it, the client would connect
-    /// again and send the same.
+    /// The client sent an undecodable frame. The error is sent to the client, which would otherwise
+    /// reconnect and send the same frame again.
     Frame(roost_proto::v1::Error),
 }
 
 impl Sessions {
-    /// No sessions yet, at the node of this router.
+    /// Creates an empty set of sessions for this router's node.
     #[must_use]
     pub fn new(router: Arc<Router>) -> Arc<Self> {
         let context = &router.context;
@@ -193,14 +200,15 @@ impl Sessions {
         })
     }
 
-    /// Changes the rates of all users.
+    /// Applies new rate limits to all users.
     pub fn set_rates(&self, settings: &config::Session) {
         self.limiter.rates.reconfigure(settings);
     }
 
-    /// Tells the other nodes how many sessions there are, and sends some clients to them if there are too many. Never returns.
+    /// Reports this node's session count to the other nodes, and redirects some clients to them if
+    /// it is too high. Never returns.
     pub async fn run_rebalancer(self: Arc<Self>) {
-        /// The rates of [`rebalance`] are for a second.
+        /// The rates in [`rebalance`] are per second.
         const TICK: Duration = Duration::from_secs(1);
         let (mut recent, mut balance) = (LoadHistory::default(), Rebalancer::default());
         loop {
@@ -220,8 +228,9 @@ impl Sessions {
         }
     }
 
-    /// Runs one session in a task of its own. The session ends when the client leaves, when the returned frames are dropped, or
-    /// when the node drains. `connection` is told when the client has logged in.
+    /// Runs one session in its own task. The session ends when the client disconnects, the returned
+    /// frames are dropped, or the node drains. `connection` is notified when the client has logged
+    /// in.
     pub fn spawn<S>(self: &Arc<Self>, mut incoming: S, connection: Connection) -> Frames
     where
         S: Stream<Item = Result<ClientFrame, FrameReadError>> + Send + Unpin + 'static,
@@ -235,7 +244,8 @@ impl Sessions {
         frames
     }
 
-    /// Counts a signal that a device sends without its session in the rate of its user. False if it is over the rate.
+    /// Charges an ephemeral event that a device sends outside its session to the user's rate limit.
+    /// Returns false if the limit is exceeded.
     pub fn admit_ephemeral_event(&self, identity: &Identity, bytes: usize) -> bool {
         let (rates, fans_out) = (&self.limiter.rates, false);
         let rate = rates.for_device(&identity.user, identity.device);
@@ -246,12 +256,12 @@ impl Sessions {
         })
     }
 
-    /// Sends every client to another node, and waits until the sessions have ended, at most `within`.
+    /// Redirects every client to another node, and waits up to `timeout` for the sessions to end.
     pub async fn drain(&self, timeout: Duration) {
         self.is_draining.store(true, Ordering::SeqCst);
         self.redirect_signal.notify_waiters();
         self.tasks.close();
-        // The remaining sessions are cut when the listener closes. No message is lost by that.
+        // Remaining sessions are disconnected when the listener closes, which loses no messages.
         drop(tokio::time::timeout(timeout, self.tasks.wait()).await);
     }
 
@@ -276,11 +286,11 @@ impl Sessions {
         self.redirect(outgoing, redirect_reason, is_browser)
     }
 
-    /// Returns when other nodes can serve a client better than this one, with the reason.
+    /// Waits until another node could serve the client better, and returns the reason.
     async fn wait_for_redirect(&self, can_rebalance: &AtomicBool) -> RedirectReason {
         let mut partitioned = self.router.watch_partitioned();
         loop {
-            // Made before the check, so that it hears of a stop that comes after the check.
+            // Created before the check, so that a shutdown right after the check is not missed.
             let notified = self.redirect_signal.notified();
             if self.is_draining.load(Ordering::SeqCst) {
                 return RedirectReason::Stopping;
@@ -306,7 +316,7 @@ impl Sessions {
         S: Stream<Item = Result<ClientFrame, FrameReadError>> + Unpin,
     {
         let is_browser = connection.is_browser;
-        // Boxed, so that a running session does not keep the memory that opening it needed.
+        // Boxed, so that a running session does not retain the memory that the handshake needed.
         let opening = Box::pin(handshake::open(
             &self.accounts,
             &self.settings,
@@ -319,7 +329,7 @@ impl Sessions {
                 let Some(slot) = Slot::try_acquire(&self.open, sessions_max, user) else {
                     return self.redirect(outgoing, RedirectReason::Full, is_browser);
                 };
-                // The canary tests this node.
+                // The canary must stay, because it tests this node.
                 can_rebalance.store(!user.as_str().starts_with(CANARY_PREFIX), Ordering::Relaxed);
                 let is_webhook = connection.address.is_none() && UserId::is_service(user.as_str());
                 if let Some(start) = login.purpose.attach.as_mut().filter(|_| !is_webhook) {
@@ -362,7 +372,7 @@ impl Sessions {
         redirect_reason: RedirectReason,
         is_browser: bool,
     ) -> CloseReason {
-        /// Clients of a stopping node connect again at random times within this period.
+        /// Period over which the clients of a stopping node spread their reconnects.
         const JITTER_MS: u64 = 1_000;
         let placement = self.router.placement();
         let others = placement.nodes().iter();
@@ -376,7 +386,8 @@ impl Sessions {
         };
         let mut others: Vec<(&NodeId, String)> =
             others.map(|(id, node)| (id, address(node))).collect();
-        // Clients try the first one first. If all did so with the same one, it would get the sessions of the whole node.
+        // Clients try the addresses in order. Without shuffling, one node would receive all of this
+        // node's sessions.
         others.shuffle(&mut rand::rng());
         if redirect_reason == RedirectReason::Imbalanced {
             let sessions = self.router.replicas.peer_health.sessions();

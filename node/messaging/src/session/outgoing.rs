@@ -1,5 +1,5 @@
-//! The bounded queue of frames to a client. A push waits for room. An answer that finds no room ends the session: a client that
-//! does not read loses its session, never a message.
+//! The bounded queue of frames to a client. A push waits for capacity. A response that does not fit
+//! closes the session: a client that does not read loses its session, but never a message.
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,10 +16,10 @@ use tokio::sync::Notify;
 
 use super::slots::Slot;
 
-/// Creates the queue and returns its two ends, for the session and for the edge. It holds at most `max` frames.
+/// Creates a queue of at most `capacity` frames, and returns the session's end and the edge's end.
 pub(super) fn channel(capacity: usize) -> (Outgoing, Frames) {
-    // Bounded by `max`, which `Outgoing`, the only sender, checks. A bounded channel would hold memory for frames that
-    // are never sent, and most sessions are idle.
+    // Bounded by `capacity`, which `Outgoing`, the only sender, enforces. A bounded channel would
+    // reserve memory for frames that are never sent, and most sessions are idle.
     let (sender, receiver) = mpsc::unbounded();
     let shared = Arc::new(Shared::default());
     let outgoing = Outgoing {
@@ -36,18 +36,19 @@ pub(super) fn channel(capacity: usize) -> (Outgoing, Frames) {
     (outgoing, frames)
 }
 
-/// The state of both ends.
+/// State shared by both ends.
 #[derive(Debug, Default)]
 struct Shared {
-    /// Notified when the edge has taken a frame.
+    /// Notified when the edge dequeues a frame.
     dequeued: Notify,
-    /// Released with the last end, because frames that a client never reads outlive its session.
+    /// Released when both ends are dropped, because frames that a client never reads outlive its
+    /// session.
     guards: OnceLock<(Slot, PinGuard)>,
 }
 
 /// The session's end of the queue.
 pub(super) struct Outgoing {
-    /// This is the only sender, so no other task can fill the room that it sees.
+    /// This is the only sender, so no other task can use up the capacity that it observes.
     frames: mpsc::UnboundedSender<ServerFrame>,
     capacity: usize,
     shared: Arc<Shared>,
@@ -69,33 +70,35 @@ impl Outgoing {
         self.shared.guards.get_or_init(|| (slot, connection));
     }
 
-    /// Queues a frame. If there is no room, or the client has gone, the session is over.
+    /// Enqueues a frame. Marks the queue as failed, which ends the session, if it is full or the
+    /// client has disconnected.
     pub(super) fn send(&self, frame: Frame) {
         if !self.try_enqueue(frame) {
             self.failed.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Queues a goodbye if there is room. A client that does not read does not get one.
+    /// Enqueues a goodbye if it fits. A client that does not read does not get one.
     pub(super) fn send_last(&self, frame: Frame) {
         self.try_enqueue(frame);
     }
 
-    /// Whether a frame could not be queued.
+    /// Whether a frame could not be enqueued.
     pub(super) fn has_failed(&self) -> bool {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// Whether a push may be queued. Pushes use half of the queue, the other half is for answers. Also true after the client has
-    /// gone.
+    /// Whether a push may be enqueued. Pushes use half of the queue; the other half is reserved for
+    /// responses. Also true once the client has disconnected.
     pub(super) fn has_capacity(&self) -> bool {
         self.frames.len() < self.capacity.div_ceil(2) || self.frames.is_closed()
     }
 
-    /// Waits until a push may be queued.
+    /// Waits until a push may be enqueued.
     pub(super) async fn wait_for_capacity(&self) {
         while !self.has_capacity() {
-            // If a frame is taken between the check and this wait, `Notify` stores the notification.
+            // If a frame is dequeued between the check and this wait, `Notify` stores the
+            // notification.
             self.shared.dequeued.notified().await;
         }
     }
@@ -114,10 +117,11 @@ impl Stream for Frames {
     type Item = ServerFrame;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ServerFrame>> {
-        // Yield once before the first frame: under load, the next tasks may have more answers for the same client, which then
-        // leave together.
+        // Yield once before the first frame: under load, other tasks may have more responses for
+        // the same client, which are then written together.
         if self.frames.size_hint().0 > 0 && !std::mem::replace(&mut self.has_yielded, true) {
-            // `yield_now` puts this task behind all others that are ready. A plain wake-up would put it in front of them.
+            // `yield_now` schedules this task after all other ready tasks. Calling the waker
+            // directly would schedule it before them.
             let _ = pin!(tokio::task::yield_now()).poll(cx);
             return Poll::Pending;
         }

@@ -1,38 +1,44 @@
-//! Evens out the sessions of the nodes. Clients stay at the node that they have found, so after an update the node that restarted
-//! last has none, and another one has twice its share.
+//! Rebalances sessions across nodes. Clients stay on the node that they connected to, so after a
+//! rolling update the node that restarted last has none, and another has twice its share.
 //!
-//! A node with more than its share sends some clients away each second, the longest connected ones first. They connect to the node
-//! with the fewest sessions, or to the one that a load balancer chooses. If that is this one again and again, the node gives up.
+//! A node with more than its share redirects some clients every second, longest-connected first.
+//! They reconnect to the node with the fewest sessions, or to the one that a load balancer picks.
+//! If they keep coming back, the node gives up.
 
-/// Sessions by which a node may exceed its share, besides a sixteenth of it. So few are no burden.
+/// Number of sessions by which a node may exceed its share, on top of one sixteenth of that share.
+/// A surplus this small is harmless.
 const SURPLUS_TOLERANCE: u64 = 50;
-/// The surplus would be gone after so many seconds at the rate of the first one. Nodes hear of each other's sessions after a second
-/// or two, which is short beside it. So they never send away more than necessary.
+/// Number of seconds that the surplus would take to disappear at the initial redirect rate. Nodes
+/// learn each other's session counts within a second or two, which is short by comparison, so they
+/// never redirect more clients than necessary.
 const DECAY_SECONDS: u64 = 100;
-/// Clients that are sent away for each one too many, before the node gives up. Of three nodes, a load balancer chooses this one again
-/// for a third of the clients, and some of the others come from nodes that send clients away, too.
+/// Number of redirects per surplus session before the node gives up. With three nodes, a load
+/// balancer sends a third of the clients back to this one, and other nodes that are redirecting add
+/// more.
 const REDIRECTS_PER_SURPLUS: u64 = 4;
-/// Seconds for which a surplus is ignored. If all clients leave and come back at once, other nodes may count in between and this one not.
+/// Number of seconds for which a surplus is ignored. If all clients disconnect and reconnect at the
+/// same time, other nodes may take their count in the gap while this one does not.
 const GRACE_SECONDS: u64 = 5;
 
-/// What a node has done so far about its surplus.
+/// A node's progress in shedding its surplus.
 #[derive(Debug, Default)]
 pub(super) struct Rebalancer {
-    /// The largest surplus since the node had its share.
+    /// The largest surplus since the node was last within its share.
     surplus: u64,
-    /// The clients sent away since then.
+    /// Number of clients redirected since then.
     redirected: u64,
-    /// The seconds since then.
+    /// Seconds elapsed since then.
     seconds: u64,
 }
 
-/// This node's sessions in each of the last seconds, the oldest first.
+/// This node's session counts for the last few seconds, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct LoadHistory([u64; 4]);
 
 impl LoadHistory {
-    /// Notes the sessions of this second, and returns those to compare with other nodes: the fewest of the last seconds. The counts of
-    /// the others are that old. While clients arrive at all nodes, each would otherwise seem to have the most.
+    /// Records this second's session count, and returns the count to compare with other nodes: the
+    /// minimum over the last few seconds, because their counts are that stale. Otherwise, while
+    /// clients arrive at all nodes, each would appear to have the most.
     pub(super) fn record(&mut self, local_load: u64) -> u64 {
         self.0[0] = local_load;
         self.0.rotate_left(1);
@@ -41,7 +47,8 @@ impl LoadHistory {
 }
 
 impl Rebalancer {
-    /// How many clients to send away in this second. `others` are the sessions of the other nodes that take clients.
+    /// Returns the number of clients to redirect in this second. `others` holds the session counts
+    /// of the other nodes that accept clients.
     pub(super) fn tick(&mut self, local_load: u64, others: &[u64]) -> u64 {
         let share = (local_load + others.iter().sum::<u64>()) / (others.len() as u64 + 1);
         let surplus = local_load.saturating_sub(share);
@@ -65,10 +72,11 @@ impl Rebalancer {
 mod tests {
     use super::*;
 
-    /// Three nodes after a rolling update: the last one has no session.
+    /// Three nodes after a rolling update: the last one restarted has no sessions.
     const AFTER_ROLLING_UPDATE: [u64; 3] = [0, 11_250, 18_750];
 
-    /// Regression: when many clients came at once, all nodes sent some of them to the others.
+    /// Regression: when many clients connected at the same time, all nodes redirected some of them
+    /// to each other.
     #[test]
     fn no_redirects_while_all_nodes_fill_evenly() {
         let (mut history, mut rebalancer) = (LoadHistory::default(), Rebalancer::default());
@@ -83,7 +91,8 @@ mod tests {
         }
     }
 
-    /// Regression: the other nodes had counted their sessions in a short moment without clients.
+    /// Regression: the other nodes had counted their sessions during a brief moment without
+    /// clients.
     #[test]
     fn no_redirects_for_brief_dip_on_other_nodes() {
         let mut rebalancer = Rebalancer::default();
@@ -92,8 +101,9 @@ mod tests {
         }
     }
 
-    /// Plays half an hour, with what each node knew of the others two seconds before. `choose` gives the next node of the n-th client
-    /// that is sent away, from the sessions of all nodes and its node until now. Returns the number of these clients.
+    /// Simulates half an hour in which each node sees the others' counts with a two-second delay.
+    /// `choose` picks the new node of the n-th redirected client, given all session counts and its
+    /// current node. Returns the number of redirects.
     fn simulate(nodes: &mut [u64; 3], choose: impl Fn(u64, &[u64; 3], usize) -> usize) -> u64 {
         let mut rebalancers = [(); 3].map(|()| Rebalancer::default());
         let mut reports = [*nodes; 2];
@@ -123,7 +133,11 @@ mod tests {
             "{nodes:?}"
         );
         assert!(moved < 9_000, "{moved}");
-        assert_eq!(simulate(&mut nodes, emptiest), 0, "they do not swing");
+        assert_eq!(
+            simulate(&mut nodes, emptiest),
+            0,
+            "the counts must not oscillate"
+        );
         let mut nodes = AFTER_ROLLING_UPDATE;
         let moved = simulate(&mut nodes, load_balancer);
         assert!(
@@ -133,7 +147,7 @@ mod tests {
         assert!(moved < 30_000, "{moved}");
     }
 
-    /// A load balancer may bring each client back to its node for ever.
+    /// A load balancer may keep sending each client back to the same node forever.
     #[test]
     fn gives_up_when_redirected_clients_return() {
         let mut nodes = AFTER_ROLLING_UPDATE;

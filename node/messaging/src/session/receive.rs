@@ -1,6 +1,8 @@
-//! A session's receiving side: its window, and its attachment to the shard's leader, which is renewed when another replica leads.
+//! A session's receiving side: its flow-control window and its attachment to the shard leader,
+//! which is renewed when the leader changes.
 //!
-//! A session that only sends is attached, too, so that it ends when its device is removed. Nothing else is pushed to it.
+//! A send-only session is also attached, so that it ends when its device is removed. Nothing else
+//! is pushed to it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,26 +23,27 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{HELLO_TIMEOUT, SessionContext};
 
-/// Delay before the session tries to attach again after a failure.
+/// Delay before the session retries a failed attach.
 const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Maximum number of receipts, signals, and pushes that only name expired entries, on their way to a session. Their room is granted
-/// again when they are passed on, so they come as fast as the client reads.
+/// Maximum number of in-flight receipts, ephemeral events and expiry-only pushes per session. Their
+/// credits are granted again once they are forwarded, so they arrive as fast as the client reads.
 const WINDOW_NOTICES: u32 = 1024;
 
-/// A page that holds entries and acknowledges none for this long loses its session, with `SLOW_CONSUMER`. A frozen tab answers pings and
-/// takes nothing, and only a device without a session is woken through its push service.
+/// Time after which a browser session that holds entries without acknowledging any is closed with
+/// `SLOW_CONSUMER`. A frozen tab responds to pings but consumes nothing, and push notifications go
+/// only to devices without a session.
 const BROWSER_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a session does besides sending.
+/// The functions of a session other than sending.
 pub(super) struct SessionMode {
     /// Receive the device's queue.
     pub(super) attach: Option<ReceiveOptions>,
-    /// Report receipts as they come.
+    /// Report receipts as they arrive.
     pub(super) watch: bool,
 }
 
-/// Where receiving starts, and how much may be unacknowledged.
+/// The starting cursor and window size of a receiving session.
 pub(super) struct ReceiveOptions {
     pub(super) cursor: Cursor,
     pub(super) window_entries: u32,
@@ -48,13 +51,14 @@ pub(super) struct ReceiveOptions {
     /// The epoch of this session; `client` is that of its client's first session.
     pub(super) epoch: Epoch,
     pub(super) client: Epoch,
-    /// Attach only after the client has sent a frame. Before that, the client may have disconnected and connected elsewhere.
+    /// Attach only after the client has sent a frame. Until then, it may have disconnected and
+    /// reconnected elsewhere.
     pub(super) on_first_frame: bool,
-    /// The client is a page in a browser, and must acknowledge within [`PAGE_ACKS_WITHIN`].
+    /// Whether the client runs in a browser, and must acknowledge within [`BROWSER_ACK_TIMEOUT`].
     pub(super) is_browser: bool,
 }
 
-/// What the session does next with its client.
+/// An event for the session's event loop to handle.
 pub(super) enum ReceiveEvent {
     Frame(Frame),
     Ephemeral(EphemeralRequest),
@@ -66,26 +70,28 @@ pub(super) struct ReceiveState {
     window: Option<Window>,
     watch: bool,
     state: AttachState,
-    /// Receipts up to this revision were handed to the client; the next attachment continues after it.
+    /// The revision up to which receipts have been sent to the client. The next attachment resumes
+    /// after it.
     receipts_after: Option<u64>,
-    /// Room that became free since the session attached, and that the leader does not know of yet.
+    /// Credits freed since the session attached that have not been granted to the leader yet.
     ungranted: Credits,
 }
 
 enum AttachState {
-    /// The session waits for the client's first frame before it attaches.
+    /// The session is waiting for the client's first frame before it attaches.
     Deferred,
     Attaching(BoxFuture<'static, Result<(PushStream, AttachResponse), router::Error>>),
     Attached(PushStream),
 }
 
-/// Entries that were handed to the client and are not acknowledged.
+/// Entries that have been sent to the client but not acknowledged.
 struct Window {
     options: ReceiveOptions,
     sent_seq: u64,
     unacknowledged: VecDeque<(u64, u64)>,
     bytes: u64,
-    /// When the client has last acknowledged an entry, or was handed the first one after it had acknowledged all.
+    /// Time of the client's last ack of an entry, or of the first entry sent after it had
+    /// acknowledged everything.
     last_progress: Instant,
 }
 
@@ -106,7 +112,7 @@ impl ReceiveState {
         receive
     }
 
-    /// The client has sent a frame, which shows that it has received the welcome.
+    /// Records that the client has sent a frame, which proves that it received `Welcome`.
     pub(super) fn on_client_frame(&mut self) {
         if let Some(window) = &mut self.window
             && std::mem::take(&mut window.options.on_first_frame)
@@ -115,27 +121,28 @@ impl ReceiveState {
         }
     }
 
-    /// Whether entries or receipts can be pushed, not only the end of the session.
+    /// Whether entries or receipts can be pushed, rather than only the session's termination.
     pub(super) fn receives_pushes(&self) -> bool {
         self.window.is_some() || self.watch
     }
 
-    /// Whether this session receives the queue. One that only sends or watches receipts does not.
+    /// Whether this session receives the queue, as opposed to only sending or watching receipts.
     pub(super) fn is_attached(&self) -> bool {
         self.window.is_some()
     }
 
-    /// Checks a client's acknowledgement and frees the room of the entries that it covers. A cursor beyond the last entry handed
-    /// out is rejected. The returned flag says that the client receives a backlog: the room just freed, or the entries still
-    /// unacknowledged, are at least a quarter of its window. Such a client may wait for the answer before it acknowledges more,
-    /// so the answer must not be delayed.
+    /// Validates a client's ack and frees the credits of the entries that it covers. A cursor
+    /// beyond the last entry sent is rejected. The returned flag indicates a backlog: the credits
+    /// just freed, or the entries still unacknowledged, amount to at least a quarter of the window.
+    /// Such a client may wait for the response before it acknowledges more, so the response must
+    /// not be delayed.
     pub(super) fn on_ack(&mut self, cursor: Option<Cursor>) -> Result<(Cursor, bool), AckResponse> {
         let reject = |message: &str| AckResponse {
             cursor,
             error: Some(client_errors::permanent(Code::BadCursor, message)),
         };
         let Some(acked) = cursor else {
-            return Err(reject("an Ack needs a cursor"));
+            return Err(reject("an Ack requires a cursor"));
         };
         let Some(window) = &mut self.window else {
             return Err(reject("this session does not receive a queue"));
@@ -143,7 +150,7 @@ impl ReceiveState {
         let beyond = acked.seq > window.sent_seq && !failpoints::on(Failpoint::CursorUnchecked);
         if acked.incarnation != window.options.cursor.incarnation || beyond {
             return Err(reject(
-                "the cursor is of another incarnation, or beyond the last entry sent in this session",
+                "the cursor belongs to another incarnation or is beyond the last entry sent in this session",
             ));
         }
         let (entries, bytes) = window.free_up_to(acked.seq);
@@ -155,8 +162,9 @@ impl ReceiveState {
         Ok((acked, has_backlog))
     }
 
-    /// Tells the leader of freed room, once it is enough. While the session attaches, the room is kept for later: the attach
-    /// request on its way names less room, and a full window would otherwise stay closed.
+    /// Grants freed credits to the leader once enough have accumulated. While the session is
+    /// attaching, they are retained for later: the in-flight attach request carries fewer credits,
+    /// so a full window would otherwise never reopen.
     fn grant(&mut self) {
         let (window, credits) = (self.window.as_ref(), &self.ungranted);
         let should_grant = credits.notices >= WINDOW_NOTICES / 4
@@ -166,11 +174,12 @@ impl ReceiveState {
         }
     }
 
-    /// The next frame for the client, or the end of the session.
+    /// Returns the next frame for the client, or the end of the session.
     pub(super) async fn next(&mut self) -> ReceiveEvent {
         loop {
             match &mut self.state {
-                // A client that has sent nothing since `Hello` is gone. The leader does not know this session, and could not end it.
+                // A client that has sent nothing since `Hello` has disconnected. The leader does
+                // not know this session and could not close it.
                 AttachState::Deferred => {
                     Box::pin(tokio::time::sleep(HELLO_TIMEOUT)).await;
                     let reason = "no frame was received after Hello";
@@ -192,7 +201,7 @@ impl ReceiveState {
                         None => Ok(attached.next().await),
                     };
                     let Ok(push) = push else {
-                        let reason = "the page has acknowledged no entry for 30 s";
+                        let reason = "the browser has not acknowledged any entry for 30 s";
                         return ReceiveEvent::Closed(client_errors::retryable(
                             Code::SlowConsumer,
                             reason,
@@ -214,7 +223,7 @@ impl ReceiveState {
         let (attached, response) = match reply {
             Ok(reply) => reply,
             Err(router::Error::Unavailable { .. }) => {
-                let reason = "this node finds no leader of the account's shard";
+                let reason = "this node cannot find a leader for the account's shard";
                 return Some(ReceiveEvent::Closed(client_errors::retryable(
                     Code::Redirect,
                     reason,
@@ -222,13 +231,13 @@ impl ReceiveState {
                 )));
             }
             Err(error) => {
-                tracing::debug!(%error, "attaching failed; the session tries again");
+                tracing::debug!(%error, "failed to attach; retrying");
                 self.attach(ATTACH_RETRY_DELAY);
                 return None;
             }
         };
         match response.error {
-            // The user has too many sessions. A session that only sends ends; one that receives tries again.
+            // The user has too many sessions. A send-only session ends; a receiving one retries.
             Some(error) if error.code() == Code::Overloaded && !self.receives_pushes() => {
                 Some(ReceiveEvent::Closed(error))
             }
@@ -244,8 +253,8 @@ impl ReceiveState {
                 is_restricted.store(response.is_restricted, Ordering::Relaxed);
                 self.state = AttachState::Attached(attached);
                 self.grant();
-                // A renewed attachment continues behind the last revision. The client is told of any receipts that it missed, so
-                // `Watching` is sent only once.
+                // A renewed attachment resumes after the last revision. The client is notified of
+                // any receipts that it missed, so `Watching` is sent only once.
                 let first = self.receipts_after.is_none();
                 self.receipts_after.get_or_insert(response.receipts_after);
                 (first && self.watch).then(|| ReceiveEvent::Frame(Frame::Watching(Watching {})))
@@ -285,13 +294,13 @@ impl ReceiveState {
         }
     }
 
-    /// Frees the room of receipts and notices that were passed on to the client.
+    /// Frees the credits of receipts and notices that were forwarded to the client.
     fn free_notices(&mut self, notices: usize) {
         self.ungranted.notices += u32::try_from(notices).unwrap_or(u32::MAX);
         self.grant();
     }
 
-    /// Attaches after the last entry that was handed to the client, with the room that its window has left.
+    /// Attaches after the last entry sent to the client, with the window's remaining credits.
     fn attach(&mut self, delay: Duration) {
         let (free_entries, free_bytes) = self.window.as_ref().map_or((0, 0), Window::free_capacity);
         self.ungranted = Credits::default();
@@ -330,13 +339,15 @@ impl Window {
         }
     }
 
-    /// When a page must have acknowledged an entry. `None` if it holds none, and for other clients.
+    /// Returns the deadline for a browser's next ack. `None` if it holds no entries, and for other
+    /// clients.
     fn ack_deadline(&self) -> Option<Instant> {
         let expects_ack = self.options.is_browser && !self.unacknowledged.is_empty();
         expects_ack.then(|| self.last_progress + BROWSER_ACK_TIMEOUT)
     }
 
-    /// Room is granted in quarters of the window, not entry by entry. The leader can use the other quarters meanwhile.
+    /// Whether `credits` amount to a quarter of the window. Credits are granted in quarters rather
+    /// than per entry; the leader can use the other quarters in the meantime.
     fn should_grant(&self, credits: &Credits) -> bool {
         let (entries, bytes) = (
             self.options.window_entries / 4,
@@ -352,7 +363,7 @@ impl Window {
         }
     }
 
-    /// What the client has not acknowledged.
+    /// Returns the entries and bytes that the client has not acknowledged.
     fn outstanding(&self) -> Credits {
         Credits {
             entries: u32::try_from(self.unacknowledged.len()).unwrap_or(u32::MAX),

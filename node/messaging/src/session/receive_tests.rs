@@ -16,7 +16,7 @@ fn cursor(seq: u64) -> Cursor {
     }
 }
 
-/// A session with a window of three entries.
+/// Returns a session with a window of three entries.
 fn receive(script: &Arc<MockPeers>) -> ReceiveState {
     receive_with_deferral(script, false)
 }
@@ -92,7 +92,7 @@ fn receipts(revisions: std::ops::RangeInclusive<u32>) -> Push {
     }
 }
 
-/// Runs the session until nothing more happens, so that it attaches.
+/// Runs the session until it is idle, so that it attaches.
 async fn settle(receive: &mut ReceiveState) {
     let idle = tokio::time::timeout(Duration::from_secs(1), receive.next()).await;
     assert!(idle.is_err(), "nothing was pushed");
@@ -141,8 +141,9 @@ async fn ack_frees_credits_only_for_sent_entries() {
     assert_eq!(script.granted(), [credits(2, 20), credits(1, 10)]);
 }
 
-/// Regression: a client with a long backlog acknowledged its first few entries and then waited for the answer. The
-/// acknowledgement was delayed to merge with others, so the client received at most one window per 150 ms.
+/// Regression: a client with a long backlog acknowledged its first few entries and then waited for
+/// the response. The ack lingered to merge with others, so the client received at most one window
+/// per 150 ms.
 #[tokio::test(start_paused = true)]
 async fn small_ack_reports_backlog_while_many_entries_are_outstanding() {
     let script = attachable_shard();
@@ -195,23 +196,31 @@ async fn reattaches_after_last_sent_entry() {
     assert_eq!((request.window_entries, request.window_bytes), (1, 80));
 }
 
-/// Regression: a client acknowledged its full window while the session attached again, and was never sent anything more.
+/// Regression: a client acknowledged its full window while the session was reattaching, and never
+/// received anything again.
 #[tokio::test(start_paused = true)]
 async fn credits_freed_while_attaching_are_granted_afterwards() {
     let script = attachable_shard();
     let mut receive = attached(&script).await;
     script.drop_attachments();
-    assert!(receive.next().now_or_never().is_none(), "it attaches again");
+    assert!(
+        receive.next().now_or_never().is_none(),
+        "the session is reattaching"
+    );
     receive.on_ack(Some(cursor(3))).unwrap();
-    assert!(script.granted().is_empty(), "no leader to grant it to");
+    assert!(
+        script.granted().is_empty(),
+        "there is no leader to grant credits to"
+    );
     settle(&mut receive).await;
     let (request, _) = script.last_attachment();
     assert_eq!(request.window_entries, 0);
     assert_eq!(script.granted(), [credits(3, 30)]);
 }
 
-/// Regression: clients stayed unanswered at a node that was cut off, although the other nodes had a majority. Found by a
-/// partition after a rolling restart, when all senders were connected to that node.
+/// Regression: clients got no responses from a partitioned node, although the other nodes had a
+/// majority. Found by a partition after a rolling restart, when all senders were connected to that
+/// node.
 #[tokio::test(start_paused = true)]
 async fn redirects_client_when_no_leader_is_found() {
     let script = Arc::new(MockPeers::new(|_, _| None));
@@ -225,14 +234,14 @@ async fn redirects_client_when_no_leader_is_found() {
     }
 }
 
-/// Regression: a client disconnected before its welcome came, and connected elsewhere. The old session then displaced the new
-/// one.
+/// Regression: a client disconnected before its `Welcome` arrived and reconnected elsewhere. The
+/// old session then displaced the new one.
 #[tokio::test(start_paused = true)]
 async fn deferred_session_attaches_on_first_client_frame() {
     let script = attachable_shard();
     let mut receive = receive_with_deferral(&script, true);
     settle(&mut receive).await;
-    assert!(script.attachments().is_empty(), "no frame has come");
+    assert!(script.attachments().is_empty(), "no frame has arrived");
     receive.on_client_frame();
     settle(&mut receive).await;
     receive.on_client_frame();
@@ -259,7 +268,10 @@ async fn forwarded_receipts_free_credits_and_resume_after_reattach() {
     pushes.unbounded_send(receipts(1..=quarter - 1)).unwrap();
     pushes.unbounded_send(receipts(quarter..=quarter)).unwrap();
     receive.next().await;
-    assert!(script.granted().is_empty(), "not one by one");
+    assert!(
+        script.granted().is_empty(),
+        "credits must be granted in batches"
+    );
     receive.next().await;
     let granted = Credits {
         notices: quarter,
@@ -273,7 +285,8 @@ async fn forwarded_receipts_free_credits_and_resume_after_reattach() {
     assert_eq!(renewed.receipts_after, Some(quarter.into()));
 }
 
-/// Regression: a removed device could send for as long as it stayed connected, because only sessions that receive were told.
+/// Regression: a removed device could send for as long as it stayed connected, because only
+/// receiving sessions were notified.
 #[tokio::test(start_paused = true)]
 async fn send_only_session_ends_when_device_is_removed() {
     let script = attachable_shard();
@@ -305,7 +318,7 @@ async fn send_only_session_ends_when_device_is_removed() {
     }
 }
 
-/// Goal: a frozen tab does not keep its session, while a slow page and other clients do.
+/// A frozen tab loses its session, while a slow browser and other clients keep theirs.
 #[tokio::test(start_paused = true)]
 async fn browser_session_closes_without_acks() {
     let script = attachable_shard();
@@ -320,7 +333,11 @@ async fn browser_session_closes_without_acks() {
         Ok(_) => panic!("nothing was pushed"),
         Err(_) => None,
     };
-    assert_eq!(wait_for_close(&mut receive, 100).await, None, "no page");
+    assert_eq!(
+        wait_for_close(&mut receive, 100).await,
+        None,
+        "not a browser"
+    );
 
     receive.window.as_mut().unwrap().options.is_browser = true;
     assert!(receive.on_ack(Some(cursor(1))).is_ok());
@@ -329,7 +346,7 @@ async fn browser_session_closes_without_acks() {
     assert_eq!(
         wait_for_close(&mut receive, 100).await,
         None,
-        "it holds none"
+        "no entries are outstanding"
     );
 
     let (_, pushes) = script.last_attachment();

@@ -1,9 +1,11 @@
-//! A session's sends. Each conversation has only one batch on its way at a time, which keeps its messages in order.
+//! A session's sends. Each conversation has only one batch in flight at a time, which keeps its
+//! messages in order.
 //!
-//! Messages that arrive for a recipient while a batch is on its way go with the next batch. Conversations do not wait for each
-//! other. Three bounds keep room for other recipients: one conversation may use a share of what the session may have in flight,
-//! one shard may use half of it, and all shards that do not answer may together use half of it. A message that exceeds a bound is
-//! rejected at once and takes no position.
+//! Messages that arrive for a recipient while a batch is in flight go into the next batch.
+//! Conversations do not block each other. Three limits reserve capacity for other recipients: one
+//! conversation may use a share of the session's in-flight limit, one shard may use half of it, and
+//! all unresponsive shards together may use half of it. A message that exceeds a limit is rejected
+//! immediately and does not consume a position.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -28,30 +30,30 @@ use super::SessionContext;
 const BATCH_ITEMS: usize = 128;
 /// Maximum size of one batch, unless a single message is larger.
 const BATCH_BYTES: usize = 512 * 1024;
-/// Interval between two checks for shards that do not answer.
+/// Interval between checks for unresponsive shards.
 const SHED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The messages of a session that are not yet answered.
+/// A session's messages that are awaiting a response.
 pub(super) struct Sends {
     context: Arc<SessionContext>,
-    /// The conversations that have a batch on its way.
+    /// The conversations that have a batch in flight.
     conversations: BTreeMap<UserId, Conversation>,
     batches: FuturesUnordered<BoxFuture<'static, BatchResult>>,
     in_flight: usize,
     /// `in_flight` for each shard that has any.
     shards: BTreeMap<ShardId, usize>,
-    /// Timer of the check for shards that do not answer. It is created when more than half of `in_flight_max` is in flight for
-    /// the first time, which most sessions never reach.
+    /// Timer for the check for unresponsive shards. It is created the first time that more than
+    /// half of `in_flight_max` is in flight, which most sessions never reach.
     shed_timer: Option<Box<Interval>>,
 }
 
 struct Conversation {
     shard: ShardId,
-    /// Messages that wait until the current batch is answered.
+    /// Messages waiting for the current batch to complete.
     queued: VecDeque<QueuedSend>,
-    /// Number of messages in `behind` and in the current batch.
+    /// Number of messages in `queued` and in the current batch.
     in_flight: usize,
-    /// Cancelled when the session gives up the current batch, because the shard does not answer.
+    /// Canceled when the session abandons the current batch because the shard is unresponsive.
     cancel: CancellationToken,
 }
 
@@ -60,7 +62,7 @@ struct QueuedSend {
     received_at: Instant,
 }
 
-/// What is kept of a message while its batch is on its way.
+/// The state retained for a message while its batch is in flight.
 struct InFlightSend {
     id: String,
     received_at: Instant,
@@ -95,7 +97,7 @@ impl Sends {
         }
     }
 
-    /// Queues a message. Returns an answer only if it is rejected.
+    /// Enqueues a message. Returns a response only if it is rejected.
     pub(super) fn push(&mut self, send: Send) -> Option<SendResponse> {
         let (to, shard) = match self.check_capacity().and_then(|()| self.admit(&send)) {
             Ok(recipient) => recipient,
@@ -119,7 +121,7 @@ impl Sends {
         None
     }
 
-    /// The next answers. Waits for ever while nothing is on its way.
+    /// Returns the next responses. Stays pending while nothing is in flight.
     pub(super) async fn next(&mut self) -> Vec<SendResponse> {
         loop {
             let may_shed = self.in_flight > self.shard_share();
@@ -137,7 +139,7 @@ impl Sends {
         }
     }
 
-    /// Removes a finished batch and returns its answers.
+    /// Removes a finished batch and returns its responses.
     fn finish_batch(&mut self, result: BatchResult) -> Vec<SendResponse> {
         let BatchResult {
             to,
@@ -145,10 +147,12 @@ impl Sends {
             responses,
         } = result;
         let conversation = self.conversations.get_mut(&to);
-        let conversation = conversation.expect("it is in the map until its batch ends");
+        let conversation =
+            conversation.expect("a conversation stays in the map until its batch completes");
         let responses = responses.unwrap_or_else(|error| {
             if error.retryable {
-                // The messages behind a failed batch are rejected with it: proposed alone, they would only get `POSITION_GAP`.
+                // Messages queued behind a failed batch are rejected with it: proposed on their
+                // own, they would only get `POSITION_GAP`.
                 sent.extend(conversation.queued.drain(..).map(|queued| InFlightSend {
                     id: queued.item.id,
                     received_at: queued.received_at,
@@ -176,8 +180,8 @@ impl Sends {
         responses
     }
 
-    /// Gives up messages to shards that do not answer, as far as they exceed the common share of these shards. Whole
-    /// conversations are given up, so that the other conversations keep what they have.
+    /// Abandons messages to unresponsive shards beyond those shards' combined share. Entire
+    /// conversations are abandoned, so that the others are unaffected.
     fn shed_unresponsive(&mut self) {
         let mut held = 0;
         for conversation in self.unresponsive() {
@@ -188,13 +192,14 @@ impl Sends {
         }
     }
 
-    /// The conversations whose shards do not answer.
+    /// Returns the conversations whose shards are unresponsive.
     fn unresponsive(&self) -> impl Iterator<Item = &Conversation> {
         let conversations = self.conversations.values();
         conversations.filter(|conversation| self.context.router.is_unresponsive(conversation.shard))
     }
 
-    /// How many messages one shard may have in flight, and also all shards together that do not answer.
+    /// Returns the in-flight limit for one shard, which is also the limit for all unresponsive
+    /// shards combined.
     fn shard_share(&self) -> usize {
         (self.context.settings.in_flight_max as usize).div_ceil(2)
     }
@@ -208,7 +213,7 @@ impl Sends {
         self.batches.is_empty()
     }
 
-    /// Sends the next batch of a conversation, or removes the conversation if no message waits.
+    /// Sends a conversation's next batch, or removes the conversation if nothing is queued.
     fn send_next_batch(&mut self, to: &UserId) {
         let Some(conversation) = self.conversations.get_mut(to) else {
             return;
@@ -226,7 +231,10 @@ impl Sends {
             if !items.is_empty() && (items.len() == items_max || bytes > BATCH_BYTES) {
                 break;
             }
-            let next = conversation.queued.pop_front().expect("it is not empty");
+            let next = conversation
+                .queued
+                .pop_front()
+                .expect("the queue is not empty");
             sent.push(InFlightSend {
                 id: next.item.id.clone(),
                 received_at: next.received_at,
@@ -247,7 +255,7 @@ impl Sends {
         };
         let (context, to, shard) = (Arc::clone(&self.context), to.clone(), conversation.shard);
         if conversation.cancel.is_cancelled() {
-            // The previous batch was answered at the moment when it was given up.
+            // The previous batch completed just as it was abandoned.
             conversation.cancel = CancellationToken::new();
         }
         let cancel = conversation.cancel.clone();
@@ -269,20 +277,19 @@ impl Sends {
         if self.in_flight < self.context.settings.in_flight_max as usize {
             Ok(())
         } else {
-            Err(overloaded(
-                "more unanswered sends than Welcome.in_flight_max",
-            ))
+            Err(overloaded("pending sends exceed Welcome.in_flight_max"))
         }
     }
 
-    /// Checks everything that a message needs to take a position, and returns the recipient and its shard.
+    /// Performs every check that a message must pass to consume a position, and returns the
+    /// recipient and its shard.
     fn admit(&self, send: &Send) -> Result<(UserId, ShardId), Error> {
         let to = parse_recipient(send)?;
         let existing = self.conversations.get(&to);
         let in_flight = existing.map_or(0, |conversation| conversation.in_flight);
         if in_flight >= self.context.settings.conversation_in_flight_max as usize {
             return Err(overloaded(
-                "more unanswered sends to this recipient than Welcome.conversation_in_flight_max",
+                "pending sends to this recipient exceed Welcome.conversation_in_flight_max",
             ));
         }
         let shard = existing.map_or_else(
@@ -291,7 +298,7 @@ impl Sends {
         );
         if self.is_shard_full(shard) {
             return Err(overloaded(
-                "more unanswered sends to this recipient's shard than half of Welcome.in_flight_max",
+                "pending sends to this recipient's shard exceed half of Welcome.in_flight_max",
             ));
         }
         if self.is_unresponsive_share_full(shard) {
@@ -301,7 +308,8 @@ impl Sends {
         }
     }
 
-    /// Whether the shard does not answer, and all such shards together have used up their share.
+    /// Whether the shard is unresponsive and the unresponsive shards have used up their combined
+    /// share.
     fn is_unresponsive_share_full(&self, shard: ShardId) -> bool {
         let max = self.shard_share();
         self.in_flight >= max
@@ -313,11 +321,12 @@ impl Sends {
                 >= max
     }
 
-    /// The message as it is proposed. A body or setting out of bounds is rejected by apply, not here: a final rejection takes its
-    /// position and is remembered, so the messages behind it can be accepted.
+    /// Converts a message to the form in which it is proposed. An out-of-range body or option is
+    /// rejected on apply, not here: a final rejection consumes its position and is recorded, so
+    /// that later messages can be accepted.
     fn to_item(&self, send: Send) -> SendItem {
         let queue = &self.context.settings.queue;
-        // In a group, the place says whose message it is.
+        // In a group, the message ref identifies the author.
         let has_valid_author = |reference: &Reference| {
             reference.author.is_empty() || UserId::is_valid(&reference.author)
         };
@@ -357,14 +366,14 @@ impl Sends {
     }
 }
 
-/// Batches in flight are completed after the client has disconnected. Fan-out and lookups are
-/// charged by their outcomes, so a client could otherwise avoid the charges.
+/// In-flight batches are completed after the client has disconnected. Fan-out and lookups are
+/// charged from their outcomes, so a client could otherwise avoid the charges.
 impl Drop for Sends {
     fn drop(&mut self) {
         metrics::IN_FLIGHT_SENDS
             .handle()
             .decrement(self.in_flight as f64);
-        // When the process ends there is no runtime.
+        // There is no runtime while the process is exiting.
         if !self.is_idle()
             && let Ok(runtime) = Handle::try_current()
         {
@@ -383,16 +392,16 @@ async fn next_tick(shed_timer: &mut Option<Box<Interval>>) {
 }
 
 fn overloaded(message: &str) -> Error {
-    /// Room becomes free when sends are answered, which takes as long as a commit.
+    /// Capacity frees up when sends complete, which takes one commit.
     const RETRY_AFTER_MS: u64 = 50;
     client_errors::retryable(Code::Overloaded, message, RETRY_AFTER_MS)
 }
 
-/// The shard has had no leader for a while, but may have one again at any time.
+/// Returns the error for a shard that has had no leader for a while, but may elect one at any time.
 fn unresponsive_shard_error(code: Code) -> Error {
     const RETRY_AFTER_MS: u64 = 500;
     let message =
-        "the recipient's shard does not answer, and its share of in_flight_max is used up";
+        "the recipient's shard is not responding, and its share of in_flight_max is used up";
     client_errors::retryable(code, message, RETRY_AFTER_MS)
 }
 
@@ -400,7 +409,7 @@ fn parse_recipient(send: &Send) -> Result<UserId, Error> {
     let invalid = |message: &str| client_errors::permanent(Code::Invalid, message);
     validate_message_id(&send.id).map_err(|error| invalid(&error.to_string()))?;
     if send.status_of.is_none() && (send.producer_id == 0 || send.position == 0) {
-        return Err(invalid("chain and position must be at least 1"));
+        return Err(invalid("producer_id and position must be at least 1"));
     }
     UserId::parse(&send.to).map_err(|error| invalid(&error.to_string()))
 }
@@ -420,7 +429,7 @@ async fn propose(
         }
         _ => Err(client_errors::retryable(
             Code::Internal,
-            "unexpected answer from the leader",
+            "unexpected response from the leader",
             0,
         )),
     }

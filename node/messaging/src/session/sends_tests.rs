@@ -19,12 +19,13 @@ use super::*;
 use crate::session::SessionSettings;
 use crate::session::tests::context;
 
-/// A cluster that accepts every message.
+/// Returns a cluster that accepts every message.
 fn accepting_cluster() -> Arc<MockPeers> {
     accepting_unless(|_| false)
 }
 
-/// A cluster that accepts every message, except those to `silent` recipients: for them no node answers.
+/// Returns a cluster that accepts every message, except that no node responds for recipients that
+/// match `is_unresponsive`.
 fn accepting_unless(
     is_unresponsive: impl Fn(&str) -> bool + std::marker::Send + Sync + 'static,
 ) -> Arc<MockPeers> {
@@ -58,7 +59,7 @@ fn sends_with_router(router: Arc<Router>) -> Sends {
     let mut config = Config::default();
     config.queue.body_bytes_max = 10;
     config.queue.ttl_max_ms = 60_000;
-    // The leader of the sender's shard would be told what was sent, and would answer.
+    // Otherwise usage would be reported to the leader of the sender's shard, which would respond.
     config.session.messages_per_second = 0;
     config.session.bytes_per_second = 0;
     let mut sends = Sends::new(context(router, "user.alice", 3, config));
@@ -68,7 +69,7 @@ fn sends_with_router(router: Arc<Router>) -> Sends {
     sends
 }
 
-/// The settings of a session that has not sent anything yet.
+/// Returns the settings of a session that has not sent anything yet.
 fn settings(sends: &mut Sends) -> &mut SessionSettings {
     let context = Arc::get_mut(&mut sends.context).unwrap();
     Arc::get_mut(&mut context.settings).unwrap()
@@ -86,7 +87,7 @@ fn send(to: &str, position: u64) -> Send {
     }
 }
 
-/// The ids of each batch so far, with its recipient.
+/// Returns the recipient and message ids of each batch proposed so far.
 fn batches(script: &MockPeers) -> Vec<(String, Vec<String>)> {
     let commands = script.proposed().into_iter();
     let batches = commands.map(|command| match command {
@@ -100,7 +101,7 @@ fn batches(script: &MockPeers) -> Vec<(String, Vec<String>)> {
 }
 
 fn rejection_code(response: Option<SendResponse>) -> Code {
-    let response = response.expect("answered at once");
+    let response = response.expect("an immediate response");
     assert_eq!(response.status(), Status::Rejected);
     response.error.unwrap().code()
 }
@@ -139,10 +140,11 @@ async fn one_batch_in_flight_per_conversation() {
         .filter(|id| id.starts_with("bob"))
         .collect();
     assert_eq!(bob_ids, ["bob1", "bob2", "bob3"]);
-    assert!(sends.conversations.is_empty(), "nothing is left behind");
+    assert!(sends.conversations.is_empty(), "no conversation is leaked");
 }
 
-/// The user's other devices get copies. An attachment may tell of other devices while the session sends.
+/// The user's other devices get copies. An attachment may report other devices while the session is
+/// sending.
 #[tokio::test(start_paused = true)]
 async fn requests_copies_while_user_has_other_devices() {
     let script = accepting_cluster();
@@ -175,7 +177,8 @@ async fn rejects_sends_over_in_flight_limit_until_one_completes() {
     assert_eq!(sends.in_flight, 0);
 }
 
-/// A recipient whose shard does not answer can use only its share; the other recipients have the rest.
+/// A recipient whose shard does not respond can use only its share; the rest remains for other
+/// recipients.
 #[tokio::test(start_paused = true)]
 async fn one_recipient_cannot_exhaust_in_flight_limit() {
     let script = accepting_cluster();
@@ -192,7 +195,8 @@ async fn one_recipient_cannot_exhaust_in_flight_limit() {
         rejection_code(sends.push(send("erin", 1))),
         Code::Overloaded
     );
-    // Answers make room, also within the conversation. A rejected message took no position, so it is sent again.
+    // Responses free capacity, including within the conversation. A rejected message consumed no
+    // position, so it is resent.
     while sends
         .conversations
         .contains_key(&UserId::parse("bob").unwrap())
@@ -204,19 +208,20 @@ async fn one_recipient_cannot_exhaust_in_flight_limit() {
     }
     assert_eq!(rejection_code(sends.push(send("bob", 7))), Code::Overloaded);
     drain_responses(&mut sends).await;
-    assert!(sends.conversations.is_empty(), "nothing is left behind");
+    assert!(sends.conversations.is_empty(), "no conversation is leaked");
 }
 
 const SHARDS: u32 = 8;
 const PIPELINE: u32 = 16;
 
-/// Users of one shard.
+/// Returns users that belong to one shard.
 fn users_of(shard: u32) -> impl Iterator<Item = String> {
     let names = (0..).map(|number| format!("user-{number}"));
     names.filter(move |name| ShardId::of_str(name, SHARDS) == ShardId(shard))
 }
 
-/// A session with full pipelines for four recipients, in a cluster whose first shards do not answer.
+/// Returns a session that fits full pipelines for four recipients, in a cluster whose first shards
+/// are unresponsive.
 fn sends_with_unresponsive_shards(unresponsive_shards: u32) -> Sends {
     let script =
         accepting_unless(move |to| ShardId::of_str(to, SHARDS) < ShardId(unresponsive_shards));
@@ -228,7 +233,8 @@ fn sends_with_unresponsive_shards(unresponsive_shards: u32) -> Sends {
     sends
 }
 
-/// Sends full pipelines to all recipients, as far as the session accepts them, like a client that does not know of shards.
+/// Sends a full pipeline to every recipient, as far as the session accepts it, like a client that
+/// is unaware of shards.
 fn flood(sends: &mut Sends, recipients: &[String]) {
     for to in recipients {
         for position in 1..=PIPELINE {
@@ -237,7 +243,8 @@ fn flood(sends: &mut Sends, recipients: &[String]) {
     }
 }
 
-/// How long one message waits for its answer, while messages to other recipients may be rejected.
+/// Returns the latency of one message. Messages to other recipients may be rejected in the
+/// meantime.
 async fn send_latency(sends: &mut Sends, to: &str, position: u64) -> Duration {
     let sent = Instant::now();
     assert_eq!(sends.push(send(to, position)), None, "at {position}");
@@ -245,7 +252,8 @@ async fn send_latency(sends: &mut Sends, to: &str, position: u64) -> Duration {
     sent.elapsed()
 }
 
-/// One shard that does not answer never delays messages to other shards, however many of its users are recipients.
+/// A single unresponsive shard never delays messages to other shards, however many of its users are
+/// recipients.
 #[tokio::test(start_paused = true)]
 async fn unresponsive_shard_does_not_block_others() {
     let mut sends = sends_with_unresponsive_shards(1);
@@ -263,11 +271,12 @@ async fn unresponsive_shard_does_not_block_others() {
     }
     assert!(
         started.elapsed() > Duration::from_secs(15),
-        "longer than the router retries a request"
+        "the test must outlast the router's retries"
     );
 }
 
-/// Two shards that stop answering at once may use all the room, until the node notices that they do not answer.
+/// Two shards that stop responding at the same time may use all of the capacity until the node
+/// detects it.
 #[tokio::test(start_paused = true)]
 async fn two_unresponsive_shards_block_others_for_about_one_second() {
     let mut sends = sends_with_unresponsive_shards(2);
@@ -329,7 +338,7 @@ async fn rejects_invalid_id_producer_position_or_recipient_immediately() {
     assert_eq!(sends.in_flight, 0);
 }
 
-/// A rejection that takes a position goes through apply, without the body.
+/// A rejection that consumes a position goes through apply, without the body.
 #[tokio::test(start_paused = true)]
 async fn out_of_range_messages_are_rejected_at_their_position() {
     let script = accepting_cluster();
@@ -361,7 +370,7 @@ async fn out_of_range_messages_are_rejected_at_their_position() {
         ]
     );
     assert!(items[..3].iter().all(|item| item.body.is_empty()));
-    assert_eq!(items[3].ttl_ms, 60_000, "the longest");
+    assert_eq!(items[3].ttl_ms, 60_000, "defaults to the maximum");
 }
 
 #[tokio::test(start_paused = true)]
@@ -381,7 +390,7 @@ async fn all_sends_fail_retryably_without_leader() {
     assert_eq!(
         ids,
         ["bob1", "bob2", "bob3"],
-        "messages behind the first batch are rejected, too"
+        "messages queued behind the first batch are also rejected"
     );
     for response in &responses {
         let error = response.error.as_ref().unwrap();
@@ -392,7 +401,8 @@ async fn all_sends_fail_retryably_without_leader() {
     assert_eq!(sends.in_flight, 0);
 }
 
-/// A cluster in which no recipient has an account, and the second lookup spends the budget.
+/// Returns a cluster in which no recipient has an account and the second lookup exhausts the
+/// budget.
 fn without_accounts() -> Arc<MockPeers> {
     let lookups = AtomicUsize::new(0);
     Arc::new(MockPeers::new(move |_, request| {
@@ -439,12 +449,17 @@ async fn sending_to_missing_accounts_restricts_sender() {
     }
     assert_eq!(delays, [None, None, Some(60_000)]);
 
-    // Regression: replies to a user who had deleted the account kept a bot from answering others.
+    // Regression: replies to a user who had deleted their account kept a bot from replying to
+    // others.
     let before = script.proposed().len();
     let mut bot = Sends::new(context(router(&script), "bot", 1, Config::default()));
     assert_eq!(bot.push(send("bob", 1)), None);
     drain_responses(&mut bot).await;
-    assert_eq!(script.proposed().len(), before + 1, "only the message");
+    assert_eq!(
+        script.proposed().len(),
+        before + 1,
+        "only the message is proposed"
+    );
 }
 
 #[tokio::test(start_paused = true)]

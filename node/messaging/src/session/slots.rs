@@ -1,4 +1,4 @@
-//! The session slots of a node, and each user's share of them.
+//! A node's session slots, and each user's share of them.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -9,18 +9,17 @@ use roost_base::limits::FairShare;
 use roost_base::metrics;
 use roost_base::types::{UserId, user_hash};
 
-/// Maximum number of sessions of one person. Each can hold megabytes for a client that stalls.
+/// Maximum number of sessions per regular user. Each can hold megabytes for a stalled client.
 const PER_USER_MAX: u64 = 64;
 
-/// Maximum number of sessions of one service, which has one for each request to the HTTP API.
+/// Maximum number of sessions per service account, which uses one for each HTTP API request.
 const PER_SERVICE_MAX: u64 = 1024;
 
-/// Maximum number of one user's sessions that count in the load of a node. Otherwise one user could
-/// make the node send all others away.
+/// Maximum number of one user's sessions that count toward a node's load. Otherwise one user could
+/// make the node redirect everyone else.
 const LOAD_PER_USER_MAX: u64 = 4;
 
-/// One of the `sessions_max` slots of this node, until it is dropped. Only a client that has logged
-/// in gets one.
+/// Guard for one of this node's `sessions_max` slots. Only authenticated clients get one.
 #[derive(Debug)]
 pub(super) struct Slot {
     open: Arc<Mutex<OpenSessions>>,
@@ -29,18 +28,18 @@ pub(super) struct Slot {
     pub(super) rank: u64,
 }
 
-/// The sessions of this node.
+/// This node's session counts.
 #[derive(Debug, Default)]
 pub(super) struct OpenSessions {
     count: u64,
-    /// The number of sessions for balancing between nodes.
+    /// The session count used for rebalancing between nodes.
     pub(super) load: u64,
-    /// The sessions of each user, by the hash of the user id.
+    /// Number of sessions per user, keyed by the hash of the user id.
     per_user: HashMap<u64, u64>,
 }
 
 impl Slot {
-    /// Returns `None` if all slots are taken, or if the user has their share.
+    /// Returns `None` if all slots are taken or the user has reached their share.
     pub(super) fn try_acquire(
         open: &Arc<Mutex<OpenSessions>>,
         sessions_max: usize,

@@ -1,4 +1,4 @@
-//! Sends PINs to phones as text messages. Nothing here logs a PIN or a phone number.
+//! Sends PINs to phones by SMS. This module never logs a PIN or a phone number.
 
 mod provider;
 #[cfg(test)]
@@ -18,17 +18,19 @@ use roost_state::shard::expires_ms;
 use crate::jobs::http_client::hex;
 use crate::jobs::{AttemptOutcome, JobHandler};
 
-/// Pause after the first failed attempt. It doubles with each further one, so a PIN gets at most 7 attempts.
+/// Delay after the first failed attempt. It doubles with each failure, so a PIN gets at most 7
+/// attempts.
 const RETRY_DELAY_MS: u64 = 5_000;
 
-/// Sends the text messages of the shards that this node leads.
+/// Sends the SMS of the shards that this node leads.
 pub struct SmsHandler {
     router: Arc<Router>,
     provider: Option<Provider>,
 }
 
 impl SmsHandler {
-    /// Without a provider all text messages are tried again later, perhaps by another node.
+    /// Creates the handler. Without a provider, every SMS is retried later, possibly by another
+    /// node.
     #[must_use]
     pub fn new(router: Arc<Router>, provider: Option<Provider>) -> Self {
         // Prometheus sees no increase in a counter that first appears as 1.
@@ -60,7 +62,8 @@ impl SmsHandler {
         provider.send(&sms, (context.wall_clock)()).await
     }
 
-    /// Shard time, as far as this node can tell: it may be ahead of the wall clock, but never before the job was due.
+    /// Estimates shard time, which may be ahead of the wall clock. The result is never earlier than
+    /// the job's due time.
     fn now_ms(&self, job: &ExternalJob) -> u64 {
         (self.router.context.wall_clock)().max(job.id.due_ms)
     }
@@ -83,7 +86,7 @@ impl JobHandler for SmsHandler {
         let result = retry_at_ms.map_or("given_up", |_| "retried");
         metrics::SMS_ATTEMPTS.of(result).increment(1);
         let error = format!("{:#}", anyhow::Error::from(error));
-        tracing::warn!(shard = %job.shard, error, result, "a text message was not sent");
+        tracing::warn!(shard = %job.shard, error, result, "failed to send an SMS");
         retry_at_ms.map_or(AttemptOutcome::Finished, AttemptOutcome::RetryAt)
     }
 
@@ -92,7 +95,7 @@ impl JobHandler for SmsHandler {
     }
 }
 
-/// When to try again after a failed attempt. `None` if the PIN will have expired.
+/// Returns when to retry after a failed attempt, or `None` if the PIN will have expired by then.
 fn retry_at_ms(job: &ExternalJob, now_ms: u64) -> Option<u64> {
     let delay_ms = RETRY_DELAY_MS << job.job.failures.min(16);
     Some(now_ms + delay_ms).filter(|at_ms| Some(*at_ms) < expires_ms(&job.job))

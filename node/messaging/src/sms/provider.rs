@@ -1,7 +1,7 @@
-//! The HTTP services that send text messages: Twilio's message API, and a webhook that any program can serve.
-//! `docs/OPERATIONS.md#text-messages` describes the webhook.
+//! HTTP providers that send SMS: Twilio's messaging API, and a webhook that any backend can
+//! implement. `docs/OPERATIONS.md#text-messages` describes the webhook.
 //!
-//! No error contains a URL, a phone number or a text.
+//! Errors never contain a URL, phone number or message text.
 
 use reqwest::{Client, Response, StatusCode};
 use roost_base::config::{Sms, SmsProvider};
@@ -11,27 +11,27 @@ use crate::jobs::http_client::{SetupError, client, read_secret, sign_request};
 
 const TWILIO_URL: &str = "https://api.twilio.com";
 
-/// Why a text message was not sent.
+/// The reason why an SMS was not sent.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    /// Other nodes may have a provider, for instance while the setting is changed.
-    #[error("this node has no provider of text messages: sms.provider is empty")]
+    /// Other nodes may have a provider, for example during a configuration change.
+    #[error("no SMS provider is configured on this node: sms.provider is empty")]
     NoProvider,
     #[error("the PIN has expired")]
     Expired,
-    /// The text message may have been sent.
-    #[error("the provider does not answer")]
+    /// The SMS may have been sent.
+    #[error("the provider did not respond")]
     NoResponse(#[source] reqwest::Error),
-    #[error("the provider answers {status}{}", code.map_or_else(String::new, |code| format!(", error code {code}")))]
+    #[error("the provider returned {status}{}", code.map_or_else(String::new, |code| format!(", error code {code}")))]
     Rejected {
         status: StatusCode,
-        /// The provider's own code.
+        /// The provider's own error code.
         code: Option<u64>,
     },
 }
 
 impl Error {
-    /// Whether the same text message may be sent later.
+    /// Whether the same SMS may succeed later.
     pub(super) fn is_retryable(&self) -> bool {
         match self {
             Self::NoProvider | Self::NoResponse(_) => true,
@@ -43,16 +43,16 @@ impl Error {
     }
 }
 
-/// A text message to a phone.
+/// An SMS to a phone.
 pub(super) struct SmsMessage {
     /// The phone number, with `+` and country code.
     pub(super) to: String,
     pub(super) body: String,
-    /// The same for each attempt to send this text message.
+    /// Identical for every attempt to send this SMS.
     pub(super) id: String,
 }
 
-/// A service that sends text messages.
+/// A client for an SMS provider.
 pub struct Provider {
     http: Client,
     url: String,
@@ -66,10 +66,10 @@ enum Api {
 }
 
 impl Provider {
-    /// The provider in the settings, if there is one. Reads its secret from the file.
+    /// Returns the configured provider, if any, reading its secret from the file.
     ///
     /// # Errors
-    /// See [`Unusable`].
+    /// See [`SetupError`].
     pub fn load(settings: &Sms) -> Result<Option<Self>, SetupError> {
         let (url, api) = match settings.provider {
             SmsProvider::Off => return Ok(None),
@@ -87,7 +87,7 @@ impl Provider {
         }))
     }
 
-    /// Sends a text message. `now_ms` is the wall clock's time, milliseconds since the Unix epoch.
+    /// Sends an SMS. `now_ms` is the wall-clock time, in milliseconds since the Unix epoch.
     ///
     /// # Errors
     /// See [`Error`].
@@ -129,7 +129,8 @@ fn twilio_endpoint(settings: &Sms) -> (String, Api) {
     (url, Api::Twilio { account, sender })
 }
 
-/// The form's field for the sender. The SID of a messaging service is `MG` and 32 digits; names have at most 11 characters.
+/// Returns the form field for the sender. A messaging service SID is `MG` followed by 32 digits;
+/// sender names have at most 11 characters.
 fn sender_field(sender: &str) -> &'static str {
     if sender.starts_with("MG") && sender.len() == 34 {
         "MessagingServiceSid"
@@ -138,7 +139,8 @@ fn sender_field(sender: &str) -> &'static str {
     }
 }
 
-/// The provider's own error code, for the log. Only the code is taken, because the rest may contain the phone number.
+/// Extracts the provider's error code for the log. The rest of the response is discarded, because
+/// it may contain the phone number.
 async fn error_code(mut response: Response) -> Option<u64> {
     let first_chunk = response.chunk().await.ok()??;
     let response: Value = serde_json::from_slice(&first_chunk).ok()?;

@@ -29,7 +29,7 @@ fn test_sms() -> SmsMessage {
     }
 }
 
-/// Settings with a secret in a file, and the directory that keeps it.
+/// Returns settings whose secret is in a file, and the directory that contains it.
 fn settings(provider: SmsProvider, url: &str) -> (TempDir, Sms) {
     let directory = tempfile::tempdir().unwrap();
     let secret_file = directory.path().join("secret");
@@ -49,7 +49,8 @@ fn provider(settings: &Sms) -> Provider {
     Provider::load(settings).unwrap().unwrap()
 }
 
-/// A server that gives every request the same answer, and passes it on.
+/// Starts a server that responds to every request with the same status and passes the request to
+/// the test.
 async fn start_server(status: StatusCode) -> (String, mpsc::Receiver<(Parts, String)>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -115,26 +116,30 @@ async fn retries_only_transient_errors() {
         let message = error.to_string();
         assert!(
             message.contains("21211") && !message.contains(PHONE),
-            "the code and nothing else: {message}"
+            "the error must contain only the code: {message}"
         );
         requests.recv().await.unwrap();
-        assert!(requests.try_recv().is_err(), "no redirect is followed");
+        assert!(
+            requests.try_recv().is_err(),
+            "redirects must not be followed"
+        );
     }
 }
 
-/// The server accepts the connection and stays silent. Time stands still until the call waits for nothing but its time-out.
+/// The server accepts the connection but never responds. Time is paused until the call is waiting
+/// only for its timeout.
 #[tokio::test(start_paused = true)]
 async fn unresponsive_provider_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (_directory, settings) = settings(SmsProvider::Webhook, &url);
     let error = provider(&settings).send(&test_sms(), NOON_MS).await;
-    let error = error.expect_err("no answer");
+    let error = error.expect_err("the request must time out");
     assert!(matches!(error, Error::NoResponse(_)) && error.is_retryable());
     assert!(!format!("{:#}", anyhow::Error::from(error)).contains(&url));
 }
 
-/// A job whose PIN was requested this long before noon, after this many failed attempts.
+/// Returns a job whose PIN was requested `age_ms` before noon and that has failed `failures` times.
 fn job(age_ms: u64, failures: u32) -> ExternalJob {
     ExternalJob {
         shard: SHARD,
@@ -153,7 +158,7 @@ fn job(age_ms: u64, failures: u32) -> ExternalJob {
     }
 }
 
-/// Runs a worker on one job, and returns when the job is due again; 0 if it is finished.
+/// Runs a worker on one job. Returns the job's retry time, or 0 if it is finished.
 async fn run_job(provider: Option<Provider>, job: ExternalJob) -> u64 {
     let script = Arc::new(MockPeers::new(|_, _| {
         outcome_response(roost_proto::storage::outcome::Outcome::Done(
@@ -174,7 +179,7 @@ async fn run_job(provider: Option<Provider>, job: ExternalJob) -> u64 {
             assert_eq!(finish.job, Some(job.id));
             finish.retry_at_ms
         }
-        other => panic!("one command is expected: {other:?}"),
+        other => panic!("expected exactly one command: {other:?}"),
     }
 }
 
@@ -210,6 +215,6 @@ async fn backoff_grows_until_pin_expires() {
     assert_eq!(retry(0, 0).await, NOON_MS + 5_000);
     assert_eq!(retry(0, 3).await, NOON_MS + 40_000);
     assert_eq!(retry(PIN_TTL_MS - 40_001, 3).await, NOON_MS + 40_000);
-    assert_eq!(retry(PIN_TTL_MS - 40_000, 3).await, 0, "given up");
+    assert_eq!(retry(PIN_TTL_MS - 40_000, 3).await, 0, "abandoned");
     assert_eq!(retry(PIN_TTL_MS, 0).await, 0, "expired");
 }

@@ -1,8 +1,8 @@
-//! The entries that wait for a webhook, and the order of its calls. No I/O.
+//! The entries pending for a webhook, and the scheduling of its calls. No I/O.
 //!
-//! A call has messages of one chat, and a chat has one call at a time, so order holds per chat.
-//! Chats take turns. The cursor moves only over finished entries, so a stuck chat delays the ticks
-//! of the others, but not their calls.
+//! A call carries messages from one chat, and a chat has one call at a time, which preserves
+//! per-chat order. Chats are served round-robin. The cursor advances only over finished entries, so
+//! a stuck chat delays the other chats' receipts, but not their calls.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -12,36 +12,39 @@ use tokio::time::Instant;
 
 use super::payload::{self, Batch};
 
-/// Concurrent calls of one webhook.
+/// Maximum number of concurrent calls per webhook.
 const CALLS_MAX: usize = 16;
-/// Concurrent retries of one webhook, so that stuck chats leave room for the others.
+/// Maximum number of concurrent retries per webhook, so that stuck chats leave capacity for the
+/// others.
 const RETRIES_MAX: usize = CALLS_MAX / 2;
-/// Concurrent calls that begin with a message of one sender, who can have many groups.
+/// Maximum number of concurrent calls that begin with a message from the same sender, who can have
+/// many groups.
 const SENDER_CALLS_MAX: usize = 2;
-/// Messages in one call of a webhook. After each failure a call has a quarter as many, because the
-/// program may be too slow for more.
+/// Maximum number of messages in one webhook call. Each failure divides it by four, because the
+/// endpoint may be too slow for more.
 const BATCH_MESSAGES_MAX: usize = 100;
-/// Bytes of their bodies. A single larger message is a call of its own.
+/// Maximum total size of the message bodies in one webhook call, in bytes. A larger message gets a
+/// call of its own.
 const BATCH_BYTES_MAX: usize = 64 * 1024;
-/// Pause after a chat's first failed call. It doubles with each further one.
+/// Delay after a chat's first failed call. It doubles with each failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum pause between two calls for one chat.
+/// Maximum delay between two calls for one chat.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Backlog {
-    /// The end of the received entries.
+    /// Cursor of the last received entry.
     end: Cursor,
     chats: HashMap<String, Chat>,
-    /// Chats that wait for their turn, and those that wait for a retry.
+    /// Chats waiting for their turn, and chats waiting for a retry.
     ready: VecDeque<String>,
     retries: BTreeSet<(Instant, String)>,
     /// The first sender of each call in progress, by chat.
     calls: HashMap<String, String>,
-    /// The number of retries among them.
+    /// Number of calls in progress that are retries.
     retrying: usize,
     unfinished: BTreeSet<u64>,
-    /// The read mark of each message, by seq, until its acknowledgement is committed.
+    /// The read mark of each message, by seq, until its ack is committed.
     unread: BTreeMap<u64, ReadMark>,
 }
 
@@ -52,12 +55,12 @@ struct Chat {
 }
 
 impl Chat {
-    /// Returns the sender of the first waiting message.
+    /// Returns the sender of the first pending message.
     fn sender(&self) -> &str {
         self.pending.front().map_or("", |(_, first)| &first.from)
     }
 
-    /// Erases the texts that `change` edits or deletes, as the queue has done with its entries.
+    /// Redacts the messages that `change` edits or deletes, as the queue has done with its entries.
     fn redact(&mut self, change: &Envelope, incarnation: u64) {
         let Some(reference) = change
             .relates_to
@@ -88,7 +91,7 @@ impl Chat {
 }
 
 impl Backlog {
-    /// Adds the next entries of the queue. Notices and copies are finished at once.
+    /// Adds the next entries from the queue. Notices and copies are finished immediately.
     pub(super) fn add(&mut self, entries: Entries) {
         let seqs = entries.entries.iter().map(|entry| entry.seq);
         let seqs = seqs.chain(entries.skipped.iter().map(|range| range.last));
@@ -117,7 +120,7 @@ impl Backlog {
         }
     }
 
-    /// Returns the next call that may start. The caller reports its end to [`Backlog::finish`].
+    /// Returns the next call that may start. The caller reports its result to [`Backlog::finish`].
     pub(super) fn start(&mut self, now: Instant) -> Option<Batch> {
         while self.retry_at().is_some_and(|at| at <= now) {
             self.ready.extend(self.retries.pop_first().map(|it| it.1));
@@ -150,10 +153,10 @@ impl Backlog {
             && (chat.failures == 0 || self.retrying < RETRIES_MAX)
     }
 
-    /// Records the end of a call.
+    /// Records the result of a call.
     pub(super) fn finish(&mut self, batch: Batch, has_succeeded: bool, now: Instant) {
         let chat = self.chats.get_mut(&batch.chat);
-        let chat = chat.expect("a chat stays while it has a call");
+        let chat = chat.expect("a chat is retained while it has a call in progress");
         self.calls.remove(&batch.chat);
         self.retrying -= usize::from(chat.failures > 0);
         if !has_succeeded {
@@ -185,7 +188,7 @@ impl Backlog {
         Cursor { seq, ..self.end }
     }
 
-    /// Returns a read mark for each chat with messages up to a committed acknowledgement.
+    /// Returns a read mark for each chat that has messages covered by a committed ack.
     pub(super) fn take_read_marks(&mut self, acked_seq: u64) -> Vec<ReadMark> {
         let rest = self.unread.split_off(&(acked_seq + 1));
         let marks = std::mem::replace(&mut self.unread, rest).into_values();

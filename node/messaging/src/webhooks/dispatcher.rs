@@ -1,12 +1,13 @@
-//! Brings the messages of a service to its program.
+//! Delivers a service account's messages to its webhook.
 //!
-//! A delivery is a task with a session of the service. It calls the program for several chats at a
-//! time, sends the replies, and only then acknowledges the entries. So after any failure the same
-//! messages come again, and a reply that was sent before is not sent again.
+//! A delivery is a task that holds a session of the service account. It calls the webhook for
+//! several chats concurrently, sends the replies, and only then acknowledges the entries. After any
+//! failure the same messages are therefore redelivered, and replies that were already sent are not
+//! duplicated.
 //!
-//! The service's job starts the delivery, and its attempts watch it until the queue is empty. The
-//! delivery outlives each attempt, so that a slow call delays no other. When another node starts
-//! one, its session displaces this one.
+//! The account's job starts the delivery, and the job's attempts monitor it until the queue is
+//! empty. The delivery outlives each attempt, so that a slow call delays no other. If another node
+//! starts a delivery, its session displaces this one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,25 +36,27 @@ use crate::jobs::egress_proxy::EgressProxy;
 use crate::jobs::{AttemptOutcome, JobHandler, http_client};
 use crate::session::{LOCAL_WINDOW_MAX, Sessions};
 
-/// Bytes of a webhook's answer. A larger one counts as a failure.
+/// Maximum size of a webhook's response, in bytes. A larger one counts as a failure.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// Time limit for a call of a webhook, with its replies.
+/// Timeout for a webhook call, including sending its replies.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
-/// Time for which one attempt watches a delivery, and holds a place of its worker.
+/// Time for which one attempt monitors a delivery while occupying a worker slot.
 const WATCH_DURATION: Duration = Duration::from_secs(5);
-/// Time limit for the first entries. None come if another node has acknowledged them meanwhile.
+/// Timeout for the first entries. None arrive if another node has acknowledged them in the
+/// meantime.
 const FIRST_ENTRIES_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the replies of one call wait for the rates of groups. Any user can make a reply
-/// expensive, by adding the service to a large group, and the cursor would wait behind it.
+/// Maximum time that one call's replies wait on group rate limits. Any user can make a reply
+/// expensive by adding the service account to a large group, and the cursor would be blocked behind
+/// it.
 const GROUP_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Pause after a delivery has lost its session. It doubles with each attempt, three times.
+/// Delay after a delivery has lost its session. It doubles with each attempt, up to three times.
 const RESTART_DELAY_MS: u64 = 1_000;
 
-/// Calls the webhooks of the services whose shards this node leads.
+/// Calls the webhooks of the service accounts whose shards this node leads.
 #[derive(Clone)]
 pub struct Webhooks {
     dispatcher: Arc<Dispatcher>,
-    /// The deliveries that no attempt watches at the moment, by service.
+    /// Deliveries that no attempt is currently monitoring, by service account.
     deliveries: Arc<Mutex<HashMap<String, AbortOnDropHandle<anyhow::Result<()>>>>>,
     /// The metric label of this worker's attempts.
     metric_label: &'static str,
@@ -64,13 +67,14 @@ struct Dispatcher {
     clients: WebhookClients,
 }
 
-/// The service no longer has a webhook.
+/// The service account no longer has a webhook.
 #[derive(Debug, thiserror::Error)]
 #[error("the webhook was removed")]
 struct WebhookRemoved;
 
 impl Webhooks {
-    /// Returns one handle for each worker, by metric label. They share their deliveries.
+    /// Returns one handle per worker, each with its metric label. The handles share their
+    /// deliveries.
     #[must_use]
     pub fn new<const N: usize>(sessions: Arc<Sessions>, labels: [&'static str; N]) -> [Self; N] {
         // Prometheus sees no increase in a counter that first appears as 1.
@@ -88,7 +92,7 @@ impl Webhooks {
 }
 
 impl Dispatcher {
-    /// Serves the queue of a service until it is empty. Fails if the session ends.
+    /// Delivers a service account's queue until it is empty. Fails if the session ends.
     async fn deliver(self: Arc<Self>, name: String) -> anyhow::Result<()> {
         let service = UserId::parse(&name)?;
         let attach = Attach {
@@ -135,7 +139,12 @@ impl Dispatcher {
 
     async fn deliver_batch(&self, service: &UserId, batch: Batch) -> (Batch, anyhow::Result<()>) {
         let result = timeout(CALL_TIMEOUT, self.call_and_reply(service, &batch)).await;
-        (batch, result.context("the call took too long").flatten())
+        (
+            batch,
+            result
+                .context("the call and its replies timed out")
+                .flatten(),
+        )
     }
 
     async fn call_and_reply(&self, service: &UserId, batch: &Batch) -> anyhow::Result<()> {
@@ -159,7 +168,7 @@ impl Dispatcher {
             tracing::warn!(
                 service,
                 failed,
-                "replies of a webhook are unreadable or rejected"
+                "webhook replies were malformed or rejected"
             );
         }
         Ok(())
@@ -167,12 +176,15 @@ impl Dispatcher {
 
     async fn mark_read(&self, service: &UserId, marks: Vec<ReadMark>) {
         if let Err(error) = self.sessions.accounts.mark_read(service, marks).await {
-            // The messages are delivered, and the next mark of their chat covers them.
-            tracing::debug!(code = error.code, "a read mark of a service is rejected");
+            // The messages were delivered, and their chat's next read mark will cover them.
+            tracing::debug!(
+                code = error.code,
+                "a read mark of a service account was rejected"
+            );
         }
     }
 
-    /// Returns the program's answer if its status is 2xx.
+    /// Calls the webhook, and returns the response body if the status is 2xx.
     async fn call(&self, service: &UserId, body: &Value) -> anyhow::Result<Vec<u8>> {
         let context = &self.sessions.router.context;
         let config = self
@@ -195,9 +207,9 @@ impl Dispatcher {
         let exchange = async {
             let response = self.clients.send(scope, request).await?;
             let status = response.status();
-            ensure!(status.is_success(), "the program has answered {status}");
+            ensure!(status.is_success(), "the webhook returned {status}");
             let response = http_client::read_body(response, RESPONSE_BYTES_MAX).await?;
-            response.context("the program's answer has more than 1 MiB")
+            response.context("the webhook's response exceeds 1 MiB")
         };
         let response = timeout(http_client::REQUEST_TIMEOUT, exchange).await;
         response.context("the call timed out")?
@@ -209,7 +221,8 @@ impl JobHandler for Webhooks {
         let Some(job::Job::CallWebhook(service)) = &job.job.job else {
             return AttemptOutcome::Finished;
         };
-        // A first attempt follows a change of the webhook, so no chat waits for its retry any more.
+        // A first attempt follows a change to the webhook, so chats no longer wait for their
+        // retries.
         let running = self.deliveries.lock().remove(service);
         let mut delivery = running.filter(|_| job.job.failures > 0).unwrap_or_else(|| {
             let delivery = Arc::clone(&self.dispatcher).deliver(service.clone());
@@ -240,7 +253,7 @@ impl JobHandler for Webhooks {
     }
 }
 
-/// Counts the result of a call. Fails if no further call can succeed.
+/// Records a call's result and returns whether it succeeded. Fails if no further call can succeed.
 fn record_result(service: &UserId, result: anyhow::Result<()>) -> anyhow::Result<bool> {
     match &result {
         Ok(()) => metrics::WEBHOOK_CALLS.of("done").increment(1),
@@ -255,11 +268,16 @@ fn log_failure(service: &str, error: &anyhow::Error) {
     metrics::WEBHOOK_CALLS.of("retried").increment(1);
     if let Some(times) = FAILURES.record() {
         let error = format!("{error:#}");
-        tracing::warn!(service, times, error, "a webhook is called again later");
+        tracing::warn!(
+            service,
+            times,
+            error,
+            "webhook call failed; will retry later"
+        );
     }
 }
 
-/// Waits until this time, or forever.
+/// Sleeps until `deadline`, or forever if there is none.
 async fn sleep_until_or_forever(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
@@ -267,8 +285,8 @@ async fn sleep_until_or_forever(deadline: Option<Instant>) {
     }
 }
 
-/// Sends a reply, and waits while the service is over its rate. False if the reply is rejected for good, or if it is for a group and
-/// would wait for longer than the `patience` that is left.
+/// Sends a reply, waiting while the service account is rate limited. Returns false if the reply is
+/// permanently rejected, or if it is for a group and would exceed the remaining `wait_budget`.
 async fn send_reply(
     session: &mut LocalSession,
     reply: &Reply,
@@ -293,7 +311,7 @@ async fn send_reply(
     }
 }
 
-/// Whether a final rejection is about the session, and says nothing about a message.
+/// Whether a final rejection concerns the session rather than a message.
 fn is_session_error(code: Code) -> bool {
     use Code::{BadCursor, Displaced, Internal, Suspended, Unauthenticated};
     matches!(

@@ -1,4 +1,4 @@
-//! A session of a service within this process.
+//! An in-process session of a service account.
 
 use std::sync::Arc;
 
@@ -16,16 +16,18 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::session::{FrameReadError, Frames, Sessions};
 
-/// A session that does one thing at a time. It ends when it is dropped. Each method fails with the reason if the session has ended.
+/// A session that handles one request at a time and ends when it is dropped. Once the session has
+/// ended, every method fails with the reason.
 pub struct LocalSession {
     tx: mpsc::Sender<Result<ClientFrame, FrameReadError>>,
     rx: Frames,
-    /// The server's time when the session began. Lines are short, so it is the sending time of all messages.
+    /// Server time at which the session began. These sessions are short-lived, so it serves as the
+    /// send time of all messages.
     opened_ms: u64,
 }
 
 impl LocalSession {
-    /// Logs in. With `attach` the session receives the queue of the service.
+    /// Logs in. With `attach`, the session receives the service account's queue.
     pub async fn open(
         sessions: &Arc<Sessions>,
         service: &UserId,
@@ -53,7 +55,8 @@ impl LocalSession {
         }
     }
 
-    /// Sends a text, and returns its answer once it is accepted. The same id for the same recipient creates no second message.
+    /// Sends a text, and returns the response once it is accepted. Reusing an id for the same
+    /// recipient does not create a second message.
     pub async fn send(
         &mut self,
         to: &UserId,
@@ -61,7 +64,8 @@ impl LocalSession {
         text: &str,
         ttl_ms: u64,
     ) -> Result<SendResponse, Error> {
-        // Each message has a chain of its own. The order holds because the next one waits for this answer.
+        // Each message has its own producer id. Order is preserved because the next message waits
+        // for this response.
         let send = Send {
             producer_id: rand::random_range(1..=u64::MAX),
             position: 1,
@@ -74,7 +78,7 @@ impl LocalSession {
         self.request(to, id, send).await
     }
 
-    /// The status of a message that the service has sent.
+    /// Returns the status of a message that the service account has sent.
     pub async fn status(&mut self, to: &UserId, id: &str) -> Result<SendResponse, Error> {
         let query = Send {
             status_of: Some(Cursor::default()),
@@ -82,14 +86,15 @@ impl LocalSession {
         };
         let status = self.request(to, id, query).await;
         status.map_err(|error| match error.code() {
-            Code::IdTooOld => {
-                client_errors::permanent(Code::NotFound, "no message with this id is remembered")
-            }
+            Code::IdTooOld => client_errors::permanent(
+                Code::NotFound,
+                "there is no record of a message with this id",
+            ),
             _ => error,
         })
     }
 
-    /// Acknowledges entries. The answer is one of the next frames.
+    /// Acknowledges entries. The response arrives as a later frame.
     pub(super) async fn acknowledge(&self, cursor: Cursor) {
         let cursor = Some(cursor);
         self.send_frame(In::Ack(Ack { cursor })).await;
@@ -106,11 +111,12 @@ impl LocalSession {
     }
 
     async fn send_frame(&self, frame: In) {
-        // If the session has ended, its last frame says why.
+        // If the session has ended, its last frame gives the reason.
         drop(self.tx.send(Ok(ClientFrame { frame: Some(frame) })).await);
     }
 
-    /// The next frame. Receipts are acknowledged, because programs ask for the status of their messages.
+    /// Returns the next frame. Receipts are acknowledged right away, because applications query the
+    /// status of their messages instead.
     pub(super) async fn next_frame(&mut self) -> Result<Out, Error> {
         let session_ended =
             || client_errors::retryable(Code::Unavailable, "the session has ended", 0);

@@ -1,8 +1,10 @@
-//! Programs that write and answer. A node acts for a program in an ordinary session of its service, so the limits, the order and the
-//! promises of all sessions hold for it.
+//! Bots and backends that send messages and reply to them. A node acts for such an application
+//! through an ordinary session of its service account, so the usual session limits, ordering and
+//! guarantees apply.
 //!
-//! [`local_session`] is such a session. [`dispatcher`] brings the messages of a service to its program, in the order that [`backlog`] chooses.
-//! [`ssrf_guard`] decides which hosts a webhook may call.
+//! [`local_session`] implements that session. [`dispatcher`] delivers a service account's messages
+//! to its webhook, in the order that [`backlog`] chooses. [`ssrf_guard`] decides which hosts a
+//! webhook may point to.
 
 mod backlog;
 mod dispatcher;

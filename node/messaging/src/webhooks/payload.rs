@@ -1,4 +1,4 @@
-//! What a webhook gets and what it answers, as JSON. `proto/openapi.json` describes both.
+//! JSON payloads of webhook requests and responses. `proto/openapi.json` describes both.
 
 use std::collections::HashMap;
 
@@ -13,28 +13,29 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-/// Replies in one answer of a webhook. Further ones are counted as rejected.
+/// Maximum number of replies in one webhook response. Additional ones are counted as rejected.
 const REPLIES_MAX: usize = 500;
 
-/// The ids of replies begin like this.
+/// Prefix of reply ids.
 const REPLY_ID_PREFIX: &str = "reply.";
 
-/// The messages of one call, which are all in one chat.
+/// The messages of one call, all from the same chat.
 pub(super) struct Batch {
     pub(super) chat: String,
     pub(super) envelopes: Vec<Envelope>,
 }
 
-/// A text that a program sends in the chat of a message.
+/// A text that a bot sends to the chat of a message.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Reply {
     pub(super) to: UserId,
-    /// Follows from the message, so that a repeated call creates no second reply.
+    /// Derived from the message, so that a repeated call does not create a second reply.
     pub(super) id: String,
     pub(super) text: String,
 }
 
-/// Each reply is read by itself. A program that cuts a user's text within an emoji then loses only this one.
+/// Each reply is parsed separately, so a bot that truncates a user's text in the middle of an emoji
+/// loses only that reply.
 #[derive(Deserialize)]
 struct WebhookResponse {
     replies: Option<Vec<Box<RawValue>>>,
@@ -47,7 +48,7 @@ struct RawReply {
 }
 
 impl Batch {
-    /// Returns the messages for the program, without texts that were withdrawn while they waited.
+    /// Returns the messages for the webhook, excluding those that were redacted while pending.
     pub(super) fn messages(&self) -> Vec<Value> {
         let messages = self.envelopes.iter().filter(|it| !it.is_redacted);
         messages
@@ -55,10 +56,11 @@ impl Batch {
             .collect()
     }
 
-    /// Returns the replies in a program's answer, and how many more are left out. An unreadable
-    /// answer counts as one; plain text without brackets, such as `OK`, has none.
+    /// Parses a webhook's response. Returns the replies and the number that were dropped. A
+    /// malformed response counts as one; plain text without brackets, such as `OK`, counts as none.
     ///
-    /// The reply of a program gets no reply. Two programs in one group would otherwise answer each other forever.
+    /// A bot's reply cannot be replied to. Otherwise two bots in one group would reply to each
+    /// other forever.
     pub(super) fn replies(&self, response: &[u8]) -> (Vec<Reply>, usize) {
         let text = String::from_utf8_lossy(response);
         let text = text.trim_start_matches('\u{feff}').trim();
@@ -87,7 +89,7 @@ impl Batch {
     }
 }
 
-/// Returns the id under which a webhook gets a message: 32 hexadecimal digits.
+/// Returns the id under which a webhook receives a message: 32 hex digits.
 fn public_id(envelope: &Envelope) -> String {
     hex(&message_id(envelope))
 }
@@ -96,7 +98,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Returns the user or group in whose chat a message is.
+/// Returns the user or group that identifies a message's chat.
 pub(super) fn chat(envelope: &Envelope) -> &str {
     if envelope.group.is_empty() {
         &envelope.from
@@ -105,7 +107,8 @@ pub(super) fn chat(envelope: &Envelope) -> &str {
     }
 }
 
-/// `None` for a message that says nothing, such as a mark of an XMPP app.
+/// Formats a message as JSON. Returns `None` for a message without content, such as an XMPP
+/// client's chat marker.
 fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
     let mut message = json!({
         "id": id,
@@ -156,7 +159,7 @@ mod tests {
 
     use super::*;
 
-    /// Two texts in a group.
+    /// Returns a batch of two texts in a group.
     fn batch() -> Batch {
         let chat = "group.app.team".to_owned();
         let text = |from: &str| Envelope {

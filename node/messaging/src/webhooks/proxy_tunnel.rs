@@ -1,8 +1,8 @@
-//! HTTPS calls through an HTTP proxy to an IP address that the caller has checked.
+//! HTTPS requests through an HTTP proxy to an IP address that the caller has validated.
 //!
-//! `reqwest` gives the proxy a host name, which the proxy resolves. A name that resolves to a
+//! `reqwest` passes the proxy a host name, which the proxy resolves. A name that resolves to a
 //! public address for the node could then resolve to a private one for the proxy (DNS rebinding).
-//! Here `CONNECT` names the checked address, while TLS and `Host` still use the name.
+//! Here `CONNECT` uses the validated address, while TLS and `Host` still use the name.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use tower::Service as _;
 
 use crate::jobs::http_client;
 
-/// Returns a TLS client that trusts `roots`.
+/// Returns a TLS connector that trusts `roots`.
 pub(super) fn connector(roots: RootCertStore) -> Result<TlsConnector, rustls::Error> {
     let config = ClientConfig::builder_with_provider(roost_client::wire::crypto_provider())
         .with_safe_default_protocol_versions()?
@@ -33,8 +33,8 @@ pub(super) fn connector(roots: RootCertStore) -> Result<TlsConnector, rustls::Er
     Ok(Arc::new(config).into())
 }
 
-/// Sends `request` over a new tunnel to the first of `addresses` that the proxy reaches. The caller
-/// sets the time limit for the response; the connection closes when this future or the response is
+/// Sends `request` over a new tunnel to the first of `addresses` that the proxy can reach. The
+/// caller applies the response timeout; the connection closes when this future or the response is
 /// dropped.
 pub(super) async fn send(
     proxy: &Intercept,
@@ -75,7 +75,7 @@ async fn open_tunnel(proxy: &Intercept, addresses: &[SocketAddr]) -> anyhow::Res
             Err(elapsed) => last_error = elapsed.into(),
         }
     }
-    Err(last_error.context("cannot connect through HTTPS_PROXY"))
+    Err(last_error.context("failed to connect through HTTPS_PROXY"))
 }
 
 #[cfg(test)]
@@ -99,7 +99,7 @@ mod tests {
         text
     }
 
-    /// Method: the test plays both the proxy and, inside the tunnel, the webhook.
+    /// The test acts as both the proxy and, inside the tunnel, the webhook.
     #[tokio::test]
     async fn proxy_gets_validated_address_and_webhook_gets_host_name() {
         let identity = rcgen::generate_simple_self_signed(["bot.invalid".to_owned()]).unwrap();

@@ -1,9 +1,10 @@
-//! Which hosts a webhook may call.
+//! SSRF protection: restricts the hosts that a webhook may point to.
 //!
-//! A webhook must not reach into the cluster's own network, unless `app.private_hosts` names its host. The addresses of a name are checked
-//! when they are resolved for the connection itself, so a name that changes its address gains nothing. Redirects are not followed.
-//! Behind an HTTP proxy the node still resolves the name itself, and has the proxy connect to a
-//! checked address ([`proxy_tunnel`]).
+//! A webhook must not reach the cluster's own network unless its host is listed in
+//! `app.private_hosts`. A name's addresses are checked when they are resolved for the connection
+//! itself, which defeats DNS rebinding. Redirects are not followed. Behind an HTTP proxy, the node
+//! still resolves the name itself and has the proxy connect to a validated address
+//! ([`proxy_tunnel`]).
 
 use std::collections::HashMap;
 use std::io;
@@ -23,36 +24,37 @@ use crate::jobs::egress_proxy::EgressProxy;
 use crate::jobs::http_client;
 use crate::limiter::is_public;
 
-/// Bytes of the URL of a webhook.
+/// Maximum length of a webhook URL, in bytes.
 const URL_BYTES_MAX: usize = 2048;
 
 const PRIVATE_HOST_ERROR: &str =
-    "a webhook needs https:// and a public address, unless app.private_hosts names its host";
+    "a webhook needs https:// and a public address, unless its host is listed in app.private_hosts";
 
-/// How a webhook is called.
+/// Whether a webhook's host is public or an allowed private host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum HostScope {
     Public,
     Private { is_encrypted: bool },
 }
 
-/// The HTTP clients for webhooks. Each is made when it is first needed, because a system may have no certificate authorities.
+/// HTTP clients for webhooks. Each is created on first use, because a system may have no root
+/// certificates.
 pub(super) struct WebhookClients {
     clients: Mutex<HashMap<HostScope, Client>>,
     egress: EgressProxy,
     tunnel_tls: OnceCell<TlsConnector>,
 }
 
-/// Checks the URL of a webhook, as far as that is possible without resolving its host.
+/// Validates a webhook URL as far as possible without resolving its host.
 ///
 /// # Errors
-/// The reason, for the administrator.
+/// Returns the reason to report to the administrator.
 pub fn check_url(app: &App, text: &str) -> Result<HostScope, &'static str> {
     let url = Url::parse(text)
         .ok()
         .filter(|_| text.len() <= URL_BYTES_MAX);
     let url = url.filter(|url| ["http", "https"].contains(&url.scheme()));
-    let url = url.ok_or("a webhook is a URL like https://example.com/roost")?;
+    let url = url.ok_or("a webhook must be a URL such as https://example.com/roost")?;
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let is_encrypted = url.scheme() == "https";
     if app.private_hosts.iter().any(|allowed| allowed == host) {
@@ -75,7 +77,7 @@ impl WebhookClients {
         }
     }
 
-    /// Sends a request to a URL for which [`check_url`] has returned `reach`.
+    /// Sends a request to a URL for which [`check_url`] returned `scope`.
     pub(super) async fn send(
         &self,
         scope: HostScope,
@@ -116,7 +118,7 @@ impl WebhookClients {
     }
 }
 
-/// Resolves names to their public addresses.
+/// Resolves names to their public addresses only.
 struct PublicOnlyResolver;
 
 impl Resolve for PublicOnlyResolver {
@@ -171,7 +173,7 @@ mod tests {
         }
     }
 
-    /// Method: the URL skips [`check_url`], so it stands for a name that resolves to its address.
+    /// The URL bypasses [`check_url`], so it stands in for a name that resolves to its address.
     #[tokio::test]
     async fn proxy_is_used_only_for_public_addresses() {
         let proxy = tokio::net::TcpListener::bind("127.0.0.1:0")

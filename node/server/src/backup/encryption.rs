@@ -1,9 +1,11 @@
-//! Encrypts the objects of a backup, and finds every change to them.
+//! Authenticated encryption of backup objects, which detects any modification.
 //!
-//! This is the STREAM construction (Hoang, Reyhanitabar, Rogaway and Vizár, 2015) with AES-256-GCM. An object begins with [`MAGIC`] and a
-//! random salt, from which HKDF-SHA-256 (RFC 5869) derives its own key, together with its name. Frames follow: four bytes of length, and
-//! the ciphertext. The nonce of a frame is its number, and whether it is the last one, which is empty. So no frame can be left out or
-//! moved, and no object can be cut short or take the place of another.
+//! This is the STREAM construction (Hoang, Reyhanitabar, Rogaway and Vizár, 2015) with AES-256-GCM.
+//! An object starts with [`MAGIC`] and a random salt. HKDF-SHA-256 (RFC 5869) derives a per-object
+//! key from the salt and the object's name. Frames follow, each a four-byte length and the
+//! ciphertext. A frame's nonce consists of its number and a flag that marks the final frame, which
+//! is empty. Frames therefore cannot be dropped or reordered, and objects cannot be truncated or
+//! swapped.
 
 use std::io;
 
@@ -15,33 +17,34 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-/// The first bytes of an object. The last one is the version of this format.
+/// The first bytes of an object. The last byte is the format version.
 const MAGIC: &[u8; 8] = b"roostbk1";
 const SALT_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
 
-/// The largest frame: several times a chunk of a snapshot with the largest row. It bounds what a damaged length can allocate.
+/// Maximum frame size: several times that of a snapshot chunk with the largest row. It limits the
+/// allocation that a corrupt length can cause.
 const FRAME_BYTES_MAX: usize = 32 << 20;
 
-/// Lasting damage to an object, as opposed to an error of the disk or the network that may pass.
+/// Permanent corruption of an object, as opposed to a possibly transient disk or network error.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Corruption {
-    #[error("it is missing")]
+    #[error("the object is missing")]
     Missing,
-    #[error("it is truncated or damaged")]
+    #[error("the object is truncated or corrupt")]
     Length,
-    #[error("it is damaged, or was written by a newer version")]
+    #[error("the object is corrupt or was written by a newer version")]
     Header,
-    #[error("it is damaged, or was written with another key")]
+    #[error("the object is corrupt or was written with a different key")]
     Content,
 }
 
-/// The secret of all backups in a repository.
+/// The secret key for all backups in a repository.
 #[derive(Clone)]
 pub struct Key([u8; 32]);
 
 impl Key {
-    /// Reads a secret as `roost token` prints it.
+    /// Parses a secret in the format that `roost token` prints.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text.trim()).ok()?;
@@ -60,7 +63,7 @@ impl Cipher {
         Self(
             LessSafeKey::new(
                 derived
-                    .expect("32 bytes are within the limit of HKDF")
+                    .expect("32 bytes is within the HKDF output limit")
                     .into(),
             ),
             0,
@@ -80,7 +83,7 @@ impl Cipher {
 pub(super) struct Encryptor(Cipher);
 
 impl Encryptor {
-    /// Also returns the first bytes of the object.
+    /// Returns the encryptor and the object's header.
     pub(super) fn new(key: &Key, name: &str) -> (Self, Bytes) {
         let salt: [u8; SALT_BYTES] = rand::random();
         (
@@ -89,7 +92,7 @@ impl Encryptor {
         )
     }
 
-    /// The next frame. An empty one ends the object.
+    /// Encrypts the next frame. An empty frame terminates the object.
     pub(super) fn encrypt(&mut self, plaintext: &[u8]) -> Result<Bytes> {
         ensure!(
             plaintext.len() <= FRAME_BYTES_MAX,
@@ -103,7 +106,7 @@ impl Encryptor {
             .0
             .0
             .seal_in_place_separate_tag(nonce, Aad::empty(), &mut frame[4..]);
-        frame.extend_from_slice(tag.expect("a frame is within the limit of GCM").as_ref());
+        frame.extend_from_slice(tag.expect("a frame is within the GCM size limit").as_ref());
         Ok(frame.into())
     }
 }
@@ -124,7 +127,8 @@ impl<R: AsyncRead + Unpin> Decryptor<R> {
         Ok(Self { cipher, reader })
     }
 
-    /// The next frame. `None` at the end of the object; only then is it known to be complete.
+    /// Returns the next frame, or `None` at the end of the object. Only then is the object known to
+    /// be complete.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>> {
         let length = self.reader.read_u32().await.map_err(read_error)? as usize;
         ensure!(length <= FRAME_BYTES_MAX, Corruption::Length);
@@ -148,7 +152,7 @@ impl<R: AsyncRead + Unpin> Decryptor<R> {
 fn read_error(error: io::Error) -> anyhow::Error {
     match error.kind() {
         io::ErrorKind::UnexpectedEof => Corruption::Length.into(),
-        _ => anyhow::Error::new(error).context("it cannot be read"),
+        _ => anyhow::Error::new(error).context("failed to read the object"),
     }
 }
 
@@ -158,7 +162,7 @@ mod tests {
 
     const KEY: Key = Key([7; 32]);
 
-    /// The header and the frames of an object.
+    /// Returns the header and the frames of an encrypted object.
     fn encrypted_parts() -> Vec<Bytes> {
         let (mut encryptor, header) = Encryptor::new(&KEY, "name");
         let frames = ["one", "two", ""]

@@ -1,9 +1,10 @@
-//! The lock that lets one command at a time change a repository.
+//! The lock that gives one command at a time write access to a repository.
 //!
-//! Its holder knows that every incomplete backup is left over from a failed run. In a directory it
-//! is an `flock` on the file `lock`, which needs no free space and ends with the process. In a
-//! bucket it is a lease: an object below `locks/` that the holder rewrites. A lease that another
-//! command sees unchanged for [`STALE_AFTER`] is deleted, so no clocks are compared.
+//! Its holder can assume that every incomplete backup is left over from a failed run. In a
+//! directory, the lock is an `flock` on the file `lock`, which needs no free space and is released
+//! when the process exits. In a bucket, it is a lease: an object under `locks/` that the holder
+//! rewrites periodically. Another command deletes a lease that it observes unchanged for
+//! [`LEASE_TIMEOUT`], so clocks are never compared.
 
 use std::cell::Cell;
 use std::fs::{File, TryLockError};
@@ -25,33 +26,33 @@ const LEASES: &str = "locks";
 /// Maximum time that a command waits for another one to release the repository.
 const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Time between two attempts to take the lock.
+/// Interval between attempts to acquire the lock.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time between two renewals of a lease.
+/// Interval between lease renewals.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A lease that does not change for this long belongs to a command that has died.
+/// Time after which an unchanged lease is assumed to belong to a dead command.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const WAITING: &str = "waiting for another command to release the repository";
 const BUSY: &str = "another backup or prune is still using this repository; try again later";
 
-/// Proof that this command holds the lock; see [`Repository::locked`].
+/// Proof that this command holds the lock; see [`Repository::with_lock`].
 #[derive(Debug, Default)]
 pub struct Lock {
-    /// When the lease was last renewed in time. `None` without a lease.
+    /// Time of the last renewal that met its deadline, or `None` if there is no lease.
     renewed_at: Cell<Option<Instant>>,
 }
 
 impl Lock {
-    /// Fails if another command may have taken the lease as stale.
+    /// Fails if another command may have considered the lease stale.
     pub(super) fn ensure_held(&self) -> Result<()> {
         let is_held =
             |renewed_at: Instant| renewed_at.elapsed() < LEASE_TIMEOUT - 2 * RENEW_INTERVAL;
         ensure!(
             self.renewed_at.get().is_none_or(is_held),
-            "the lock on the repository could not be renewed in time; run the command again"
+            "failed to renew the repository lock in time; run the command again"
         );
         Ok(())
     }
@@ -61,8 +62,8 @@ impl Repository {
     /// Runs `work` while holding the lock.
     ///
     /// # Errors
-    /// Another command holds the lock for more than 15 minutes, or the repository cannot be
-    /// accessed. Otherwise the error of `work`.
+    /// Fails if another command holds the lock for more than 15 minutes, or if the repository
+    /// cannot be accessed. Otherwise returns any error from `work`.
     pub async fn with_lock<T>(&self, work: impl AsyncFnOnce(&Lock) -> Result<T>) -> Result<T> {
         let (lock, deadline) = (Lock::default(), Instant::now() + WAIT_MAX);
         if let Some(directory) = &self.directory {
@@ -76,7 +77,7 @@ impl Repository {
             result = work(&lock) => result,
             never = self.renew(&lease, &lock) => match never {},
         };
-        // A lease that cannot be deleted becomes stale.
+        // If the deletion fails, the lease expires.
         drop(self.store.delete(&lease).await);
         result
     }
@@ -95,8 +96,9 @@ impl Repository {
         }
     }
 
-    /// Returns when the lease was written. Returns `None` if the bucket accepts no writes and has
-    /// no other lease: a full bucket must still be pruned, and no backup can be written to it.
+    /// Acquires the lease and returns the time at which it was written. Returns `None` if the
+    /// bucket rejects writes and has no other lease: a full bucket must still be prunable, and no
+    /// backup can be written to it.
     async fn acquire_lease(&self, lease: &Path, deadline: Instant) -> Result<Option<Instant>> {
         loop {
             let written = self.write_lease(lease).await;
@@ -111,12 +113,12 @@ impl Repository {
         }
     }
 
-    /// Waits until all leases are released, or have become stale and are deleted.
+    /// Waits until all leases are released, and deletes any that become stale.
     async fn wait_for_leases(&self, mut leases: Vec<ObjectMeta>, deadline: Instant) -> Result<()> {
         let mut changed_at = Instant::now();
         while !leases.is_empty() && changed_at.elapsed() < LEASE_TIMEOUT {
             ensure!(Instant::now() < deadline, BUSY);
-            // Random, so that two waiting commands do not collide again.
+            // Add jitter, so that two waiting commands do not collide again.
             sleep(RETRY_INTERVAL.mul_f64(1.0 + rand::random::<f64>())).await;
             let current = self.list_leases().await?;
             if current != leases {
@@ -158,7 +160,7 @@ impl Repository {
     }
 }
 
-/// Opens the lock file, or creates it. NFS grants exclusive locks only on writable files.
+/// Opens or creates the lock file. NFS grants exclusive locks only on writable files.
 pub(super) fn open_file(directory: &FilePath) -> std::io::Result<File> {
     File::options()
         .create(true)

@@ -1,8 +1,8 @@
-//! Names of backups, such as `000012-2026-12-26T03-00-00Z-1a2b3c4d`: the sequence number, the time
-//! and the start of the cluster id.
+//! Backup names, such as `000012-2026-12-26T03-00-00Z-1a2b3c4d`: the sequence number, the time and
+//! a prefix of the cluster id.
 //!
-//! Only the sequence number orders backups, so a wrong clock cannot hide later ones. The name is
-//! readable even if the manifest is damaged, and the encryption authenticates it.
+//! Backups are ordered by sequence number alone, so a wrong clock cannot hide later ones. The name
+//! remains readable if the manifest is corrupt, and the encryption authenticates it.
 
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
@@ -10,15 +10,16 @@ use std::time::{Duration, UNIX_EPOCH};
 /// Number of characters of the cluster id in a name.
 const CLUSTER_CHARS: usize = 8;
 
-/// The end of the year 9999, in seconds since the Unix epoch: the latest time that RFC 3339 has.
+/// The latest time that RFC 3339 can represent, the end of the year 9999, in seconds since the Unix
+/// epoch.
 const TIME_MAX_S: u64 = 253_402_300_799;
 
-/// The name of a backup. Names sort in the order in which the backups were made.
+/// The name of a backup. Names sort in creation order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
-    /// One more than the highest number that the repository had when the backup began.
+    /// One more than the highest sequence number in the repository when the backup started.
     pub sequence: u64,
-    /// Seconds since the Unix epoch, by the cluster's clock.
+    /// Seconds since the Unix epoch, according to the cluster's clock.
     pub time_s: u64,
     /// The first characters of the cluster id.
     pub cluster: String,
@@ -43,7 +44,8 @@ impl Name {
         (name.to_string() == text).then_some(name)
     }
 
-    /// Returns whether the backup is of this cluster, given by its full id or as in the name.
+    /// Returns whether the backup belongs to this cluster, given as its full id or as the prefix in
+    /// the name.
     #[must_use]
     pub fn belongs_to(&self, cluster_id: &str) -> bool {
         cluster_id.starts_with(&self.cluster)

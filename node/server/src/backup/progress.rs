@@ -1,10 +1,10 @@
-//! The progress of a long command, for the command line to display.
+//! Progress of a long-running command, for display by the CLI.
 
 use std::fmt;
 
 use parking_lot::Mutex;
 
-/// The current phase of a command, and the bytes that it has read and written in the repository.
+/// The current phase of a command, and the number of repository bytes that it has read and written.
 #[derive(Debug, Default)]
 pub struct Progress(Mutex<Phase>);
 

@@ -1,8 +1,9 @@
-//! Deletes old backups, the remains of failed runs, and the files that no backup needs.
+//! Deletes old backups, the leftovers of failed runs, and files that no backup references.
 //!
-//! Retention applies to each cluster separately. It starts at the cluster's newest backup that has
-//! just been read completely and found intact; without one, no backup of that cluster is deleted.
-//! The whole [`Plan`] is made before anything is deleted, and carrying it out needs no free space.
+//! Retention applies to each cluster separately. It starts from the cluster's newest backup that
+//! has just been fully read and verified; if there is none, no backup of that cluster is deleted.
+//! The complete [`Plan`] is computed before anything is deleted, and executing it needs no free
+//! space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,66 +20,67 @@ use super::repository::{
 };
 use super::{Lock, Name, PART_CONCURRENCY};
 
-/// The backups to keep of one cluster. A backup stays if any rule keeps it; the default keeps all.
+/// The retention policy for one cluster's backups. A backup is kept if any rule selects it; the
+/// default keeps all.
 ///
-/// Days and weeks (UTC) count only if they have a backup. No rule depends on the current time.
+/// Only days and weeks (UTC) that have a backup count. No rule depends on the current time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// Number of newest backups.
+    /// Number of most recent backups to keep.
     pub last: usize,
-    /// Number of days whose last backup stays.
+    /// Number of days for which the last backup is kept.
     pub daily: usize,
-    /// Number of weeks whose last backup stays.
+    /// Number of weeks for which the last backup is kept.
     pub weekly: usize,
 }
 
 /// The backups that a prune may delete.
 #[derive(Clone, Copy, Debug)]
 pub enum Scope<'a> {
-    /// Those that the retention does not keep, of one cluster or of each.
+    /// Backups that the retention policy does not keep, for one cluster or for all.
     Expired(Retention, Option<&'a str>),
-    /// The same for the cluster of this backup, which was verified when it was written.
+    /// Like `Expired`, for the cluster of this backup, which was verified when it was written.
     ReplacedBy(Retention, &'a Name),
     /// All backups of this cluster. Another cluster must have a newer, intact backup.
     Cluster(&'a str),
 }
 
-/// The decision about one backup.
+/// The decision for one backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The backup stays.
+    /// The backup is kept.
     Keep,
-    /// The backup cannot be restored completely. It fills no slot of the retention, and stays until
-    /// it is older than all that are kept.
+    /// The backup cannot be fully restored. It does not count toward retention, and is kept until
+    /// it is older than all retained backups.
     KeepCorrupt,
     /// The backup is deleted.
     Delete,
-    /// The remains of a failed run are deleted.
+    /// The leftovers of a failed run are deleted.
     DeleteIncomplete,
 }
 
 /// Everything that a prune deletes.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The decision about each backup, oldest first.
+    /// The decision for each backup, oldest first.
     pub backups: BTreeMap<Name, Verdict>,
-    /// Number of users' files that no remaining backup needs.
+    /// Number of user files that no remaining backup references.
     pub files: usize,
-    /// Total size of all that is deleted, in bytes.
+    /// Total size of the deleted objects, in bytes.
     pub bytes: u64,
     objects: Vec<String>,
     temporary: Vec<PathBuf>,
 }
 
-/// The manifests of all complete backups; `None` if one is damaged.
+/// The manifests of all complete backups, with `None` for a corrupt one.
 type Manifests = BTreeMap<Name, Option<BackupManifest>>;
 
 impl Plan {
-    /// Decides what to delete. Changes nothing.
+    /// Decides what to delete, without modifying the repository.
     ///
     /// # Errors
-    /// The repository cannot be read, or the scope names a cluster without backups. For
-    /// [`Scope::Cluster`]: no other cluster has a newer, intact backup.
+    /// Fails if the repository cannot be read or the scope names a cluster without backups. With
+    /// [`Scope::Cluster`], also fails unless another cluster has a newer, intact backup.
     pub async fn new(repository: &Repository, scope: Scope<'_>) -> Result<Self> {
         let mut manifests = Manifests::new();
         for name in repository.list_backups().await? {
@@ -87,7 +89,7 @@ impl Plan {
         }
         let mut backups = decide(repository, &manifests, scope).await?;
         let (mut plan, markers) = Self::for_backups(repository, &mut backups).await?;
-        // Without any backup or failed run, the repository may be a copy that has just begun.
+        // A repository with no backups or failed runs may be a copy that has just started.
         let files = unused_files(repository, &manifests, &backups).await?;
         let files = files.filter(|_| !backups.is_empty()).unwrap_or_default();
         plan.files = files.len();
@@ -96,15 +98,16 @@ impl Plan {
         Ok(Self { backups, ..plan })
     }
 
-    /// Plans to delete only the states that failed runs have left. Their files stay for reuse.
+    /// Plans to delete only the shard states left by failed runs. Their files are kept for reuse.
     pub(super) async fn for_failed_runs(repository: &Repository) -> Result<Self> {
         let complete = repository.list_backups().await?.into_iter();
         let mut backups = complete.map(|name| (name, Verdict::Keep)).collect();
         Ok(Self::for_backups(repository, &mut backups).await?.0)
     }
 
-    /// Plans to delete the states of these backups, and adds the failed runs to them. Also returns
-    /// their manifests and markers. These go last, so that the next prune finds what is left.
+    /// Adds the failed runs to `backups`, and plans to delete the shard states of those that are
+    /// not kept. Also returns their manifests and markers, which are deleted last so that the next
+    /// prune finds any leftovers.
     async fn for_backups(
         repository: &Repository,
         backups: &mut BTreeMap<Name, Verdict>,
@@ -133,15 +136,15 @@ impl Plan {
         Ok((plan, markers))
     }
 
-    /// Carries out a plan that was made under the same lock.
+    /// Executes a plan that was computed under the same lock.
     ///
     /// # Errors
-    /// An object cannot be deleted, or the lock is lost. The next prune deletes the rest.
+    /// Fails if an object cannot be deleted or the lock is lost. The next prune deletes the rest.
     pub async fn execute(&self, repository: &Repository, lock: &Lock) -> Result<()> {
         repository.progress.start("deleting", None);
         for path in &self.temporary {
             fs::remove_file(path).with_context(|| format!("cannot delete {}", path.display()))?;
-            // This fails, as it should, unless the directory is empty now.
+            // Fails harmlessly unless the directory is now empty.
             drop(path.parent().map(fs::remove_dir));
         }
         for object in &self.objects {
@@ -153,7 +156,7 @@ impl Plan {
 }
 
 impl Retention {
-    /// Returns the backups to keep, given intact ones from the newest to the oldest.
+    /// Selects the backups to keep from a list of intact ones, newest first.
     fn select<'a>(self, backups: &[&'a Name]) -> BTreeSet<&'a Name> {
         type Period = fn(&Name) -> u64;
         let rules: [(usize, Period); 3] = [
@@ -224,7 +227,7 @@ async fn decide(
                     first_intact(repository, manifests, &newer, None)
                         .await?
                         .is_some(),
-                    "nothing is deleted, because no other cluster has a newer, intact backup"
+                    "nothing was deleted, because no other cluster has a newer, intact backup"
                 );
                 verdicts.extend(
                     cluster_backups
@@ -237,8 +240,9 @@ async fn decide(
     Ok(verdicts)
 }
 
-/// Returns the files that no remaining backup needs, with their sizes. Returns `None` if the
-/// manifest of one is unreadable: another copy of the repository may still have it.
+/// Returns the files that no remaining backup references, with their sizes. Returns `None` if a
+/// remaining backup's manifest is unreadable, because another copy of the repository may still have
+/// it.
 async fn unused_files(
     repository: &Repository,
     manifests: &Manifests,
@@ -259,7 +263,7 @@ async fn unused_files(
     Ok(Some(files))
 }
 
-/// Applies a retention to the backups of one cluster, newest first.
+/// Applies a retention policy to the backups of one cluster, newest first.
 fn expire(retention: Retention, backups: &[&Name], verdicts: &mut BTreeMap<Name, Verdict>) {
     let readable = backups
         .iter()
@@ -305,7 +309,8 @@ async fn first_intact(
     Ok(None)
 }
 
-/// Maps lasting damage to `None`. Any other error may pass, so nothing must be decided by it.
+/// Maps permanent corruption to `None`. Other errors may be transient, so no decision may be based
+/// on them.
 pub(super) fn none_if_corrupt<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.is::<Corruption>() => Ok(None),

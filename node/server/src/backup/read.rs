@@ -1,4 +1,4 @@
-//! Selects a backup, reads it, and checks it.
+//! Selects, reads and verifies backups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,33 +15,33 @@ use super::{Name, PART_CONCURRENCY, Progress};
 
 /// A backup whose manifest is intact.
 pub struct Backup<'r> {
-    /// The repository that holds it.
+    /// The repository that contains the backup.
     pub repository: &'r Repository,
-    /// Its name there.
+    /// The backup's name.
     pub name: Name,
-    /// Its manifest.
+    /// The backup's manifest.
     pub manifest: BackupManifest,
 }
 
-/// A state or a file of a backup, read from its first chunk to its last.
+/// A sequential reader for one shard state or file in a backup.
 pub struct Part {
     object: String,
     frames: Decryptor<BufReader>,
-    /// Bytes that the manifest still expects.
+    /// Number of bytes still expected according to the manifest.
     remaining: u64,
     progress: Arc<Progress>,
 }
 
-/// The errors in the parts of a backup.
+/// The errors found while verifying a backup's parts.
 #[derive(Debug)]
 pub struct VerifyErrors {
-    /// With any of these, nothing can be restored.
+    /// Errors in shard states. Any of these prevents a restore.
     pub states: Vec<anyhow::Error>,
-    /// All else can be restored without these.
+    /// Errors in files. Everything else can still be restored.
     pub files: Vec<anyhow::Error>,
 }
 
-/// Reads an object to its end.
+/// Verifies an object by reading it to the end.
 pub(super) async fn verify_object(
     repository: &Repository,
     object: String,
@@ -62,7 +62,7 @@ async fn collect_errors(
         .await
 }
 
-/// Returns the objects of a backup apart from its manifest, each with its size in bytes. The states
+/// Returns a backup's objects, excluding its manifest, each with its size in bytes. Shard states
 /// come first.
 pub(super) fn parts(name: &Name, manifest: &BackupManifest) -> impl Iterator<Item = (String, u64)> {
     let shards = (0..).zip(&manifest.shard_bytes);
@@ -75,11 +75,11 @@ pub(super) fn parts(name: &Name, manifest: &BackupManifest) -> impl Iterator<Ite
 }
 
 impl Repository {
-    /// Returns the backup with this name or sequence number. Without one, returns the newest backup
-    /// of each cluster, oldest first. `cluster` restricts both to one cluster.
+    /// Returns the backup with this name or sequence number or, if none is given, the newest backup
+    /// of each cluster, oldest first. `cluster` restricts either selection to one cluster.
     ///
     /// # Errors
-    /// No backup matches, or the repository cannot be read.
+    /// Fails if no backup matches or the repository cannot be read.
     pub async fn select(&self, backup: Option<&str>, cluster: Option<&str>) -> Result<Vec<Name>> {
         let mut names = self.list_backups().await?;
         let matches_name = |name: &Name, selector: &str| {
@@ -104,7 +104,7 @@ impl<'r> Backup<'r> {
     /// Reads the manifest of a backup.
     ///
     /// # Errors
-    /// The manifest is missing or damaged, or the repository cannot be read.
+    /// Fails if the manifest is missing or corrupt, or the repository cannot be read.
     pub async fn open(repository: &'r Repository, name: Name) -> Result<Self> {
         Ok(Self {
             manifest: repository.read_manifest(&name).await?,
@@ -113,7 +113,7 @@ impl<'r> Backup<'r> {
         })
     }
 
-    /// Returns the size of all states and stored files, in bytes.
+    /// Returns the total size of all shard states and stored files, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         parts(&self.name, &self.manifest)
@@ -121,8 +121,8 @@ impl<'r> Backup<'r> {
             .sum()
     }
 
-    /// Reads all parts, and returns the error of each one that is damaged or missing. Such files
-    /// count as missing from then on.
+    /// Reads all parts and returns an error for each one that is corrupt or missing. Affected files
+    /// are marked as missing.
     pub async fn verify(&mut self) -> VerifyErrors {
         let repository = self.repository;
         repository.progress.start("verifying", Some(self.bytes()));
@@ -134,7 +134,7 @@ impl<'r> Backup<'r> {
             let result = match file.copy() {
                 FileCopy::Stored => verify_object(repository, object, file.size).await,
                 FileCopy::Released => Ok(()),
-                FileCopy::Missing => Err(anyhow!("{object}: the cluster could not read it")),
+                FileCopy::Missing => Err(anyhow!("{object}: the cluster could not read this file")),
             };
             result.inspect_err(|_| file.set_copy(FileCopy::Missing))
         });
@@ -145,17 +145,17 @@ impl<'r> Backup<'r> {
     /// Opens the state of a user shard.
     ///
     /// # Errors
-    /// It is missing or damaged.
+    /// Fails if the object is missing or corrupt.
     pub async fn open_shard(&self, shard: u32) -> Result<Part> {
         let bytes = self.manifest.shard_bytes.get(shard as usize);
         let bytes = *bytes.context("the backup has no such shard")?;
         Part::open(self.repository, shard_object(&self.name, shard), bytes).await
     }
 
-    /// Opens a file of the manifest.
+    /// Opens a file listed in the manifest.
     ///
     /// # Errors
-    /// It is missing or damaged.
+    /// Fails if the object is missing or corrupt.
     pub async fn open_file(&self, file: &ListedFile) -> Result<Part> {
         Part::open(self.repository, file_object(file), file.size).await
     }
@@ -174,10 +174,10 @@ impl Part {
         })
     }
 
-    /// The next chunk. `None` at the end, once the part is known to be complete.
+    /// Returns the next chunk, or `None` once the part is known to be complete.
     ///
     /// # Errors
-    /// It is damaged.
+    /// Fails if the object is corrupt.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         let object = &self.object;
         let chunk = self.frames.next().await.with_context(|| object.clone())?;

@@ -1,9 +1,9 @@
-//! Reapplies changes of accounts that were made after a backup, so that a restore does not undo
-//! them.
+//! Reapplies account changes made after a backup, so that a restore does not undo them.
 //!
-//! The input is the [audit log](roost_base::audit_log) of each node. An operator can add lines without
-//! `time` for what users have done themselves, with a phone number as `account`. Log positions, not
-//! clocks, decide whether the backup includes a change. Every line ends with a [`Verdict`].
+//! The input is each node's [audit log](roost_base::audit_log). An operator can add lines for
+//! changes that users made themselves, with no `time` and with a phone number as `account`. Log
+//! positions, not clocks, determine whether the backup includes a change. Every line gets a
+//! [`Verdict`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -20,21 +20,21 @@ use roost_proto::storage::{
 };
 use roost_state::shard::read::Reader;
 
-/// Number of accounts that are read at a time.
+/// Number of accounts read per page.
 const PAGE_SIZE: usize = 1_024;
 
-/// The lines of several logs, and what has become of each.
+/// The lines of one or more audit logs, each with its verdict.
 #[derive(Debug, Default)]
 pub struct Replay(Vec<Entry>);
 
 /// One line of a log.
 #[derive(Debug)]
 pub struct Entry {
-    /// The file, as the operator has named it.
+    /// The file name, as given by the operator.
     pub file: String,
-    /// The number of the line, from 1.
+    /// The line number, starting at 1.
     pub number: usize,
-    /// The content of the line.
+    /// The parsed line.
     pub line: AuditRecord,
     /// The result, once all shards are restored.
     pub verdict: Verdict,
@@ -57,13 +57,13 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Returns whether the operator has to look at the line.
+    /// Returns whether the operator needs to review the line.
     #[must_use]
     pub fn needs_attention(self) -> bool {
         !matches!(self, Self::Replayed | Self::NotNeeded)
     }
 
-    /// Returns whether the line has changed the restored state.
+    /// Returns whether the line changed the restored state.
     #[must_use]
     pub fn is_applied(self) -> bool {
         matches!(
@@ -78,25 +78,25 @@ impl Verdict {
         match self {
             Self::Replayed => "replayed",
             Self::NotNeeded => {
-                "skipped: already in the backup, a duplicate, or not a completed change of an account"
+                "skipped: already in the backup, a duplicate, or not a completed account change"
             }
             Self::TokenRevoked => {
                 "PARTLY replayed: the log has no tokens, so grant it again; an older token of this name is revoked"
             }
             Self::WebhookRemoved => {
-                "PARTLY replayed: the log has no URLs, so set the webhook again; it is off until then"
+                "PARTLY replayed: the log has no URLs, so set the webhook again; it is disabled until then"
             }
             Self::DeviceLost => "NOT replayed: the log has no keys, so add the device again",
             Self::NoAccount => "NOT replayed: the restored cluster has no such account",
             Self::NoDevice => {
-                "NOT replayed: the account has no device of this name; it may have had another one"
+                "NOT replayed: the account has no device with this name; it may have had a different name"
             }
-            Self::Rejected => "NOT replayed: the restored account rejects the change",
+            Self::Rejected => "NOT replayed: the restored account rejected the change",
             Self::UnknownOutcome => {
-                "NOT replayed: the log does not say whether it succeeded; repeat the command if you still want it"
+                "NOT replayed: the log does not record whether it succeeded; run the command again if you still need it"
             }
             Self::OtherCluster => {
-                "NOT replayed: it is from another cluster than the backup, and not known to be newer"
+                "NOT replayed: it comes from a different cluster than the backup and is not known to be newer"
             }
         }
     }
@@ -106,7 +106,7 @@ impl Replay {
     /// Adds the lines of a file.
     ///
     /// # Errors
-    /// Names the first invalid line.
+    /// Fails if the file is empty or has an invalid line. The error names the first such line.
     pub fn add(&mut self, file: &str, text: &str) -> Result<()> {
         ensure!(!text.trim().is_empty(), "{file} is empty");
         // Indexes of the requests that have no outcome yet.
@@ -131,7 +131,7 @@ impl Replay {
                     requests.push(self.0.len());
                     Verdict::UnknownOutcome
                 }
-                // Until a shard has the account.
+                // Provisional, until the account is found in a shard.
                 Some(Outcome::Done(_)) | None => Verdict::NoAccount,
             };
             let file = file.to_owned();
@@ -151,13 +151,13 @@ impl Replay {
         &self.0
     }
 
-    /// Replays the lines for the accounts of one shard, whose backup ends at `end`. `apply` changes
-    /// the state that `shard` reads, and returns false if the command is rejected.
+    /// Replays the lines for the accounts of one shard, whose backup ends at `end`. `apply`
+    /// modifies the state that `shard` reads, and returns `false` if the command is rejected.
     ///
-    /// Returns the applied lines in their order, with accounts named as in the audit log.
+    /// Returns the applied lines in order, with accounts named as in the audit log.
     ///
     /// # Errors
-    /// Errors of the store.
+    /// Fails on a storage error.
     pub fn run(
         &mut self,
         shard: &Reader<'_>,
@@ -214,7 +214,8 @@ impl Replay {
         Ok(applied)
     }
 
-    /// Returns the undecided lines that a shard's backup may lack, and decides those that it has.
+    /// Returns the undecided lines that a shard's backup may not include, and sets the verdict of
+    /// those that it does.
     fn pending_entries(&mut self, end: &Position) -> Vec<&mut Entry> {
         let (mut pending, mut seen) = (Vec::new(), HashSet::new());
         for entry in self
@@ -232,7 +233,7 @@ impl Replay {
                 .clone()
                 .filter(is_older)
                 .any(|pos| pos.cluster == end.cluster);
-            // Logs overlap, and a restored cluster's log has copies.
+            // Logs overlap, and a restored cluster's log contains copies.
             let is_duplicate = position(line).is_some_and(|pos| {
                 !seen.insert((
                     pos.clone(),
@@ -260,7 +261,7 @@ fn position(line: &AuditRecord) -> Option<&Position> {
     }
 }
 
-/// Returns the accounts of a shard that these names stand for: user ids, or their hashes.
+/// Resolves these names, which are user ids or their hashes, to the shard's accounts.
 fn find_users<'a>(
     shard: &Reader<'_>,
     secret: &ClusterSecret,
@@ -284,8 +285,8 @@ fn find_users<'a>(
 }
 
 fn parse(text: &str) -> Result<AuditRecord> {
-    let line: AuditRecord = serde_json::from_str(text)
-        .context("correct the line, or delete it if a crash has cut it off")?;
+    let line: AuditRecord =
+        serde_json::from_str(text).context("fix the line, or delete it if a crash truncated it")?;
     let takes_no_name = matches!(
         line.command,
         Action::RemoveAccount | Action::Suspend | Action::Resume | Action::Unlock
@@ -297,7 +298,7 @@ fn parse(text: &str) -> Result<AuditRecord> {
     if replay_command(&line, "", &ClusterSecret::default()).is_some() {
         ensure!(
             line.account.starts_with('#') || UserId::is_valid(&line.account),
-            "`account` is neither a phone number like +4915112345678 nor the name of a service"
+            "`account` is neither a phone number like +4915112345678 nor the name of a service account"
         );
     }
     if matches!(line.command, Action::RemoveDevice | Action::RevokeToken) {
@@ -310,10 +311,10 @@ fn parse(text: &str) -> Result<AuditRecord> {
     Ok(line)
 }
 
-/// Returns the command that replays a line, if there is one, and the verdict if it succeeds.
-/// Returns `None` if the line does not change an account.
+/// Returns the command that replays a line, if any, and the verdict if it succeeds. Returns `None`
+/// if the line does not change an account.
 ///
-/// The log holds no secrets. A line that has replaced one withdraws the old secret instead.
+/// The log contains no secrets, so a line that replaced a secret revokes the old one instead.
 fn replay_command(
     line: &AuditRecord,
     user: &str,
@@ -350,9 +351,10 @@ fn replay_command(
         Action::GrantToken => return Some((Some(change_service(Change::Revoke(name))), Verdict::TokenRevoked)),
         Action::RemoveWebhook => remove_webhook(),
         Action::SetWebhook => return Some((Some(remove_webhook()), Verdict::WebhookRemoved)),
-        // These only read.
+        // These are read-only.
         Action::ExportAccount | Action::ListAccounts | Action::Backup | Action::Rejected
-        // A restored cluster has new nodes and a new admin token, and raises its level by itself.
+        // A restored cluster has new nodes and a new admin token, and raises its feature level
+        // automatically.
         | Action::SetNodeState | Action::RecoverShard | Action::PauseMoves | Action::ResumeMoves | Action::FinishUpgrade | Action::ChangeAdminToken => return None,
     };
     Some((Some(command), Verdict::Replayed))

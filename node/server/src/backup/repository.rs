@@ -1,4 +1,4 @@
-//! The location of backups, and the names of their objects.
+//! The backup repository and its object layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -23,10 +23,11 @@ use tokio::io::AsyncWriteExt as _;
 use super::encryption::{Corruption, Decryptor, Encryptor, Key};
 use super::{Name, Progress, lock};
 
-/// Objects are written and read in pieces of this size. S3 wants at least 5 MiB.
+/// Size of the buffers in which objects are written and read. S3 requires upload parts of at least
+/// 5 MiB.
 const BUFFER_BYTES: usize = 5 << 20;
 
-/// The manifest is written in frames of this size.
+/// Frame size for the manifest.
 const FRAME_BYTES: usize = 1 << 20;
 
 pub(super) const BACKUPS: &str = "backups";
@@ -35,10 +36,9 @@ const MANIFEST: &str = "contents";
 const UNFINISHED: &str = "unfinished";
 const CONFIG: &str = "config";
 
-const NOT_A_REPOSITORY: &str = "is not a backup repository. Check the name, and that its disk is \
-                                mounted; `roost backup init` creates a new one";
+const NOT_A_REPOSITORY: &str = "is not a backup repository. Check the name and that its disk is mounted; `roost backup init` creates a new one";
 
-/// A directory or a path in an S3 bucket that holds backups, with their key.
+/// A directory or S3 bucket path that stores backups, together with their encryption key.
 pub struct Repository {
     pub(super) store: Arc<dyn ObjectStore>,
     /// `None` for a bucket.
@@ -64,12 +64,12 @@ pub(super) fn file_object(file: &ListedFile) -> String {
     format!("{FILES}/{}/{}", file.shard, file.id)
 }
 
-/// Returns the backup to which an object below [`BACKUPS`] belongs.
+/// Returns the backup that an object under [`BACKUPS`] belongs to.
 pub(super) fn backup_of(object: &str) -> Option<Name> {
     Name::parse(object.strip_prefix(BACKUPS)?.split('/').nth(1)?)
 }
 
-/// Returns whether a backup can have written this object. Nothing else is ever deleted.
+/// Returns whether a backup could have written this object. Nothing else is ever deleted.
 fn is_backup_object(object: &str) -> bool {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
     match object.split('/').collect::<Vec<_>>()[..] {
@@ -100,8 +100,8 @@ impl Repository {
     /// Creates a repository at a URL like `s3://bucket/path` ([`open_s3`]), or in a directory.
     ///
     /// # Errors
-    /// The location is a repository already, or cannot be written. A directory is created only if
-    /// its parent exists.
+    /// Fails if the location is already a repository or is not writable. A directory is created
+    /// only if its parent exists.
     pub async fn init(location: &str, key: Key) -> Result<()> {
         if !is_bucket(location)? && !std::path::Path::new(location).is_dir() {
             let created = fs::DirBuilder::new().mode(0o700).create(location);
@@ -114,7 +114,7 @@ impl Repository {
         };
         ensure!(
             !has_config && repository.list(BACKUPS).await?.is_empty(),
-            "{location} is a repository already"
+            "{location} is already a repository"
         );
         if let Some(directory) = &repository.directory {
             lock::open_file(directory).with_context(|| format!("cannot write to {location}"))?;
@@ -122,10 +122,10 @@ impl Repository {
         repository.write_config().await
     }
 
-    /// Opens a repository that [`init`](Self::init) has created. Writes nothing.
+    /// Opens a repository created by [`init`](Self::init), without writing to it.
     ///
     /// # Errors
-    /// The location is no repository or cannot be read, or `key` is not its key.
+    /// Fails if the location is not a repository or cannot be read, or if `key` is wrong.
     pub async fn open(location: &str, key: Key) -> Result<Self> {
         let exists = is_bucket(location)? || std::path::Path::new(location).try_exists()?;
         ensure!(exists, "{location} {NOT_A_REPOSITORY}");
@@ -134,7 +134,7 @@ impl Repository {
             Ok(_) => return Ok(repository),
             Err(error) => error.downcast::<Corruption>()?,
         };
-        // Any manifest proves the key as well, so that the loss of one object loses no backup.
+        // Any manifest also verifies the key, so losing the config object does not lose any backup.
         let backups = repository.list_backups().await?;
         for name in backups.iter().rev() {
             if repository.read_manifest(name).await.is_ok() {
@@ -144,7 +144,7 @@ impl Repository {
         if corruption == Corruption::Missing && backups.is_empty() {
             bail!("{location} {NOT_A_REPOSITORY}");
         }
-        bail!("{location} does not open with this key; a new key needs a new repository")
+        bail!("{location} cannot be opened with this key; a new key requires a new repository")
     }
 
     fn connect(location: &str, key: Key) -> Result<Self> {
@@ -169,10 +169,10 @@ impl Repository {
         }
     }
 
-    /// Returns the backups that were completed, oldest first. Their manifests may be lost since.
+    /// Returns the completed backups, oldest first. Their manifests may have been lost since.
     ///
     /// # Errors
-    /// The repository cannot be read.
+    /// Fails if the repository cannot be read.
     pub async fn list_backups(&self) -> Result<Vec<Name>> {
         let objects = self.list(BACKUPS).await?;
         let mut names: BTreeSet<Name> = objects.keys().filter_map(|it| backup_of(it)).collect();
@@ -183,10 +183,10 @@ impl Repository {
         Ok(names.into_iter().collect())
     }
 
-    /// Returns the manifest of a backup.
+    /// Reads the manifest of a backup.
     ///
     /// # Errors
-    /// The manifest is missing or damaged, or the repository cannot be read.
+    /// Fails if the manifest is missing or corrupt, or the repository cannot be read.
     pub async fn read_manifest(&self, backup: &Name) -> Result<BackupManifest> {
         let object = manifest_object(backup);
         let read = async {
@@ -211,7 +211,8 @@ impl Repository {
         Ok(())
     }
 
-    /// Marks a backup as unfinished. This precedes all its other objects.
+    /// Marks a backup as unfinished. The marker is written before any of the backup's other
+    /// objects.
     pub(super) async fn mark_unfinished(&self, backup: &Name) -> Result<()> {
         let object = unfinished_object(backup);
         let written = self
@@ -223,7 +224,7 @@ impl Repository {
             .with_context(|| format!("cannot write {object}"))
     }
 
-    /// Writes `config` again if it is missing or damaged.
+    /// Rewrites `config` if it is missing or corrupt.
     pub(super) async fn repair_config(&self) -> Result<()> {
         match self.read_to_end(CONFIG).await {
             Err(error) if error.is::<Corruption>() => self.write_config().await,
@@ -235,7 +236,7 @@ impl Repository {
         self.write(CONFIG, stream::empty()).await.map(drop)
     }
 
-    /// Returns the objects of backups below [`BACKUPS`] or [`FILES`], with their sizes in bytes.
+    /// Returns the backup objects under [`BACKUPS`] or [`FILES`], with their sizes in bytes.
     pub(super) async fn list(&self, directory: &str) -> Result<BTreeMap<String, u64>> {
         let objects = self.store.list(Some(&Path::from(directory)));
         let names = objects
@@ -245,7 +246,7 @@ impl Repository {
         names.await.context("cannot list the backups")
     }
 
-    /// Writes a sealed object, completely or not at all. Returns the bytes of its frames.
+    /// Encrypts and atomically writes an object. Returns the plaintext size in bytes.
     pub(super) async fn write(
         &self,
         object: &str,
@@ -273,8 +274,8 @@ impl Repository {
                 .with_context(context)
         };
         if let Err(error) = written.await {
-            // The first error says more. A bucket can be told to delete unfinished uploads by
-            // itself.
+            // The original error is more useful, and a bucket can be configured to clean up
+            // incomplete uploads.
             drop(writer.abort().await);
             return Err(error);
         }
@@ -299,14 +300,13 @@ impl Repository {
         Ok(bytes)
     }
 
-    /// Returns the half-written objects that killed commands have left in a directory, with their
-    /// sizes in bytes. They have names like `OBJECT#1`, which no listing shows.
+    /// Returns the partially written objects that killed commands left in a directory, with their
+    /// sizes in bytes. They have names like `OBJECT#1`, which listings omit.
     pub(super) fn temporary_files(&self) -> io::Result<Vec<(PathBuf, u64)>> {
         let Some(root) = &self.directory else {
             return Ok(Vec::new());
         };
-        // Errors of `read_dir` are ignored: the directory does not exist yet, or another user owns
-        // it.
+        // Ignore `read_dir` errors: the directory does not exist yet, or another user owns it.
         let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
         let directories = [BACKUPS, FILES]
             .into_iter()

@@ -1,4 +1,4 @@
-//! Repositories in memory and in directories. Real clusters are backed up and restored in
+//! Tests with in-memory and on-disk repositories. Backup and restore of real clusters is tested in
 //! `chaos-tests/tests/process/backups.rs`.
 
 #![allow(clippy::unwrap_used)]
@@ -61,7 +61,7 @@ fn file(id: &str) -> ListedFile {
     }
 }
 
-/// Writes the next backup, of one shard and these files.
+/// Writes the next backup, with one shard and these files.
 async fn write_backup(repository: &Repository, cluster: &str, day: u64, files: &[&str]) -> Name {
     let sequence = repository
         .list_backups()
@@ -82,7 +82,7 @@ async fn write_backup(repository: &Repository, cluster: &str, day: u64, files: &
     name
 }
 
-/// Returns the numbers of the backups that are left.
+/// Prunes the repository and returns the sequence numbers of the remaining backups.
 async fn prune(repository: &Repository, scope: Scope<'_>) -> Vec<u64> {
     let pruned = repository.with_lock(async |lock| {
         Plan::new(repository, scope)
@@ -120,7 +120,7 @@ async fn prune_deletes_expired_and_incomplete_backups_and_unreferenced_files() {
     assert_eq!(
         list_files(&repository).await.len(),
         4,
-        "a plan deletes nothing"
+        "planning must not delete anything"
     );
     assert_eq!(prune(&repository, keep(0, 0, 0)).await, [1, 2, 3]);
     assert_eq!(prune(&repository, keep(2, 0, 0)).await, [2, 3]);

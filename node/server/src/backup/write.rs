@@ -1,5 +1,5 @@
-//! Copies a running cluster into a repository: first the frozen states, then the files, and last
-//! the manifest. Every part is read back from the repository before the manifest names it.
+//! Copies a running cluster into a repository: first the shard snapshots, then the files, and
+//! finally the manifest. Every part is read back from the repository before the manifest lists it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -28,50 +28,52 @@ use super::read::{parts, verify_object};
 use super::repository::{BACKUPS, FILES, Repository, file_object, shard_object, unfinished_object};
 use super::{Lock, Name, PART_CONCURRENCY, Plan};
 
-/// Number of attempts for the states, each with a new cut, and for each file.
+/// Maximum number of attempts for the shard states, each with a new backup snapshot, and for each
+/// file.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// Further attempts follow for this long while the cluster is unavailable, for example because the
-/// node that serves the command restarts.
+/// Maximum time to keep retrying while the cluster is unavailable, for example because the node
+/// that serves the command is restarting.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
-/// Pause after a failed attempt, so that shards can elect leaders.
+/// Delay after a failed attempt, so that shards can elect leaders.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// After this many files that the cluster cannot read, others get one attempt. After this many in
-/// its bucket, the others there get none.
+/// Number of unreadable files after which each remaining file gets only one attempt. Once this many
+/// in the cluster's bucket are unreadable, the rest of the bucket is skipped.
 const MISSING_MAX: usize = 16;
 
-/// A backup that can be restored.
+/// A completed backup that can be restored.
 pub struct CompletedBackup {
-    /// Its name in the repository.
+    /// The backup's name in the repository.
     pub name: Name,
-    /// Its manifest.
+    /// The backup's manifest.
     pub manifest: BackupManifest,
-    /// Size of the files that the repository lacked or had damaged, in bytes.
+    /// Total size of the files that were missing or corrupt in the repository, in bytes.
     pub new_file_bytes: u64,
-    /// Number of files that the cluster could not read, and that its last backup does not lack.
+    /// Number of files that the cluster could not read and that were not already missing from its
+    /// last backup.
     pub newly_missing: usize,
 }
 
-/// A part whose stream has ended early or has wrong bytes.
+/// A part's stream ended early or contained the wrong bytes.
 #[derive(Debug, thiserror::Error)]
-#[error("the cluster has sent it incompletely")]
+#[error("the cluster sent incomplete data")]
 struct Incomplete;
 
-/// One run of [`write`].
+/// The state of one call to [`write`].
 struct Writer<'a> {
     admin: &'a Admin,
     repository: &'a Repository,
     warn: &'a dyn Fn(&anyhow::Error),
 }
 
-/// Makes a backup. The first one in a repository reads the cluster's secret from `secret_file`.
-/// `warn` is called with each error that is followed by another attempt.
+/// Creates a backup. The first backup in a repository reads the cluster secret from `secret_file`.
+/// `warn` is called with each error that is retried.
 ///
 /// # Errors
-/// The repository has backups of an unrelated cluster, or cannot be written. The cluster stays
-/// unavailable ([`AdminError`]).
+/// Fails if the repository contains backups of an unrelated cluster or is not writable, or if the
+/// cluster remains unavailable ([`AdminError`]).
 pub async fn write(
     admin: &Admin,
     repository: &Repository,
@@ -92,7 +94,7 @@ pub async fn write(
     };
     let written = writer.write(&cluster_id, secret_file).await;
     if written.is_err() {
-        // This frees space in a full repository. If it fails too, the next command does it.
+        // Frees space in a full repository. If this also fails, the next command cleans up.
         let cleanup = async {
             Plan::for_failed_runs(repository)
                 .await?
@@ -114,12 +116,11 @@ impl Writer<'_> {
         let (last, mismatch) = match latest_manifest(repository, previous, cluster_id).await? {
             Some(last) => (
                 last,
-                "this repository has the backups of an unrelated cluster; restore one of them, or \
-                 create another repository",
+                "this repository contains backups of an unrelated cluster; restore one of them, or create another repository",
             ),
             None => (
                 initial_manifest(secret_file)?,
-                "the file beside the admin token has the secret of another cluster",
+                "the file next to the admin token contains the secret of another cluster",
             ),
         };
         let states = async || {
@@ -151,8 +152,8 @@ impl Writer<'_> {
         })
     }
 
-    /// Repeats `work` up to `tries` times if a part is unreadable, and for [`OUTAGE_MAX`] if the
-    /// cluster is unavailable.
+    /// Runs `work` up to `attempts` times if a part is unreadable, and retries for [`OUTAGE_MAX`]
+    /// if the cluster is unavailable.
     async fn with_retries<T>(&self, attempts: u32, work: impl AsyncFn() -> Result<T>) -> Result<T> {
         let (mut unreadable, mut unavailable, mut outage_start) = (0, 0, None);
         loop {
@@ -176,7 +177,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Copies the states of a cut. The manifest names the files that they need.
+    /// Copies the shard states of a backup snapshot. The returned manifest lists the files that
+    /// they reference.
     async fn copy_states(&self, name: &Name, snapshot: BackupSnapshot) -> Result<BackupManifest> {
         let (files, shards) = (RefCell::new(Vec::new()), 0..snapshot.nodes.len() as u32);
         let copies = shards
@@ -243,18 +245,18 @@ impl Writer<'_> {
             .await
     }
 
-    /// Copies the files that the repository lacks or has damaged, and returns their size in bytes.
-    /// Marks the files that cannot be copied.
+    /// Copies the files that are missing or corrupt in the repository, and returns their total size
+    /// in bytes. Marks the files that cannot be copied.
     async fn copy_files(&self, files: &mut [ListedFile], last: &BackupManifest) -> Result<u64> {
         let repository = self.repository;
         let (existing, lost) = (repository.list(FILES).await?, missing_files(last));
-        // A new file is written and then read.
+        // A new file is written and then read back.
         let passes = |file: &ListedFile| 2 - u64::from(existing.contains_key(&file_object(file)));
         let total = files.iter().map(|file| file.size * passes(file)).sum();
         repository
             .progress
             .start("copying and verifying files", Some(total));
-        // Files that are lost for good must not keep others out.
+        // Permanently lost files go last, so that they cannot cause others to be skipped.
         files.sort_by_cached_key(|file| lost.contains(&file_object(file)));
         let (bytes, missing, missing_in_bucket) = (Cell::new(0), Cell::new(0), Cell::new(0));
         let copies = files.iter_mut().map(async |file| {
@@ -308,7 +310,7 @@ impl Writer<'_> {
     }
 }
 
-/// Returns the newest intact manifest, preferably of this cluster.
+/// Returns the newest intact manifest, preferring those of this cluster.
 async fn latest_manifest(
     repository: &Repository,
     mut backups: Vec<Name>,
@@ -336,7 +338,7 @@ fn initial_manifest(secret_file: &Path) -> Result<BackupManifest> {
     })
 }
 
-/// Returns the objects of the files that the cluster could not read for this backup.
+/// Returns the object names of the files that the cluster could not read for this backup.
 fn missing_files(manifest: &BackupManifest) -> BTreeSet<String> {
     let files = manifest.files.iter();
     files
@@ -345,7 +347,7 @@ fn missing_files(manifest: &BackupManifest) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns whether a node has answered, but could not deliver the part.
+/// Returns whether a node responded but could not deliver the part.
 fn is_unreadable(error: &anyhow::Error) -> bool {
     error.is::<Incomplete>() || rejection_code(error) == Some(Code::NotDelivered)
 }
@@ -357,7 +359,7 @@ fn rejection_code(error: &anyhow::Error) -> Option<Code> {
     }
 }
 
-/// Returns the state of a file in the backup after its last attempt. An unavailable cluster says
+/// Returns a file's state in the backup after the final attempt. An unavailable cluster implies
 /// nothing about the file, so it fails the backup.
 fn classify(copied: Result<()>) -> Result<FileCopy> {
     match copied {
@@ -368,7 +370,7 @@ fn classify(copied: Result<()>) -> Result<FileCopy> {
     }
 }
 
-/// Shows each chunk to `check`, and at the end none.
+/// Calls `inspect` with each chunk, and with `None` at the end.
 fn inspect_chunks(
     chunks: BackupChunks,
     inspect: impl FnMut(Option<&Bytes>) -> Result<()>,
@@ -380,9 +382,10 @@ fn inspect_chunks(
     })
 }
 
-/// Adds the whole files among these rows to the list. Unfinished uploads begin again after a restoration.
+/// Appends the fully uploaded files in these rows to `files`. Incomplete uploads restart after a
+/// restore.
 fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> Result<()> {
-    /// Any will do: it only completes the keys.
+    /// An arbitrary value, needed only to form complete keys.
     const HOME: Home = Home {
         replica: ReplicaId(0),
         generation: 0,
@@ -402,7 +405,7 @@ fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> R
                 owner: owner.to_owned(),
                 id: id.to_owned(),
                 size: row.size,
-                // A copy, because the row shares the memory of its whole chunk.
+                // Copied because the row shares its entire chunk's buffer.
                 digest: Bytes::copy_from_slice(&row.digest),
                 is_in_bucket: row.is_in_bucket,
                 copy: FileCopy::Stored.into(),
@@ -412,7 +415,8 @@ fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> R
     Ok(())
 }
 
-/// Checks that no part was deleted meanwhile, by hand or by a command that took over the lease.
+/// Checks that no part has been deleted in the meantime, manually or by a command that took over
+/// the lease.
 async fn ensure_parts_exist(
     repository: &Repository,
     name: &Name,
@@ -422,7 +426,7 @@ async fn ensure_parts_exist(
     objects.append(&mut repository.list(FILES).await?);
     ensure!(
         parts(name, manifest).all(|(object, _)| objects.contains_key(&object)),
-        "parts of this backup were deleted while it was written; run the command again"
+        "parts of this backup were deleted while it was being written; run the command again"
     );
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! Tracks the canary's messages in one shard that have not arrived, and decides which of them are lost.
+//! Tracks the canary's in-flight messages for one shard, and detects which of them are lost.
 
 use std::collections::VecDeque;
 
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// Maximum number of open messages. A shard that does not answer gets no more than these.
+/// Maximum number of in-flight messages. No more are sent to an unresponsive shard.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// Messages of one conversation, oldest first.
+/// The in-flight messages of one conversation, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct InFlightTracker {
     messages: VecDeque<InFlightMessage>,
@@ -23,10 +23,10 @@ struct InFlightMessage {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MessageState {
-    /// Not answered yet.
+    /// No response has been received yet.
     Pending,
     Accepted,
-    /// A later message arrived before this one. If this one is answered as accepted, it is lost.
+    /// A later message arrived first. If the response reports this one as accepted, it is lost.
     Overtaken,
 }
 
@@ -34,12 +34,12 @@ enum MessageState {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Arrival {
     pub(super) sent_at: Instant,
-    /// Number of accepted messages that were sent earlier and have not arrived: they are lost.
+    /// Number of earlier accepted messages that have not arrived and are therefore lost.
     pub(super) lost: u64,
 }
 
 impl InFlightTracker {
-    /// Notes a new message and returns its id, or `None` while too many are open.
+    /// Records a new message and returns its id, or returns `None` if too many are in flight.
     pub(super) fn record_send(&mut self, now: Instant) -> Option<String> {
         let id = (self.messages.len() < IN_FLIGHT_MAX).then(|| Uuid::new_v4().to_string())?;
         self.messages.push_back(InFlightMessage {
@@ -50,7 +50,7 @@ impl InFlightTracker {
         Some(id)
     }
 
-    /// Notes the final answer to a message. Returns 1 if the message is lost, 0 otherwise.
+    /// Records the final response to a message. Returns 1 if the message is lost, and 0 otherwise.
     pub(super) fn record_response(&mut self, id: &str, accepted: bool) -> u64 {
         let Some(index) = self.messages.iter().position(|message| message.id == id) else {
             return 0;
@@ -64,7 +64,8 @@ impl InFlightTracker {
         u64::from(accepted && overtaken)
     }
 
-    /// Notes an arrival; `None` for a message of an earlier run of the node, or one that arrived before.
+    /// Records an arrival. Returns `None` for a duplicate or for a message from a previous run of
+    /// the node.
     pub(super) fn record_arrival(&mut self, id: &str) -> Option<Arrival> {
         let index = self.messages.iter().position(|message| message.id == id)?;
         let sent_at = self.messages[index].sent_at;
@@ -85,7 +86,7 @@ impl InFlightTracker {
         Some(Arrival { sent_at, lost })
     }
 
-    /// The time at which the oldest message that may still arrive was sent.
+    /// Returns the send time of the oldest message that may still arrive.
     pub(super) fn oldest_sent_at(&self) -> Option<Instant> {
         let mut waiting = self.messages.iter();
         let oldest = waiting.find(|message| message.state != MessageState::Overtaken)?;
@@ -98,7 +99,11 @@ mod tests {
     use super::*;
 
     fn send_messages<const N: usize>(tracker: &mut InFlightTracker) -> [String; N] {
-        std::array::from_fn(|_| tracker.record_send(Instant::now()).expect("there is room"))
+        std::array::from_fn(|_| {
+            tracker
+                .record_send(Instant::now())
+                .expect("below the in-flight limit")
+        })
     }
 
     #[test]
@@ -110,7 +115,7 @@ mod tests {
             tracker.record_arrival(&first).map(|arrival| arrival.lost),
             Some(0)
         );
-        // A delivery may come before the answer to its sender.
+        // A message may be delivered before its sender receives the response.
         assert_eq!(
             tracker.record_arrival(&second).map(|arrival| arrival.lost),
             Some(0)
@@ -139,7 +144,11 @@ mod tests {
             tracker.record_arrival(&arrived).map(|arrival| arrival.lost),
             Some(0)
         );
-        assert_eq!(tracker.oldest_sent_at(), None, "neither may still arrive");
+        assert_eq!(
+            tracker.oldest_sent_at(),
+            None,
+            "neither message can still arrive"
+        );
         assert_eq!(tracker.record_response(&lost, true), 1);
         assert_eq!(tracker.record_response(&rejected, false), 0);
     }

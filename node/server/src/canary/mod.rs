@@ -1,8 +1,10 @@
-//! The canary sends a test message through every shard every few seconds, and measures loss and delay.
+//! The canary sends a test message through every shard every few seconds, and measures loss and
+//! latency.
 //!
-//! The canary is an ordinary client of the node's own client port, so its messages take the same path as users' messages. Each
-//! shard has one service account that the canary sends to and receives as. Messages of a conversation arrive in order and
-//! without gaps. So an accepted message is lost when a later one arrives before it ([`in_flight`]). No timeout decides that.
+//! The canary is an ordinary client of the node's own client port, so its messages take the same
+//! path as users' messages. It uses one service account per shard as the recipient. Messages in a
+//! conversation arrive in order and without gaps, so an accepted message counts as lost when a
+//! later one arrives first ([`in_flight`]). No timeout is involved.
 
 mod in_flight;
 
@@ -28,9 +30,9 @@ use roost_cluster::tls::public::Certificate;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 const DEVICE: &str = "canary";
-/// Messages expire after this time, because a stopped node may never return to receive its own.
+/// Maximum time to live of a canary message, because a stopped node may never return to receive it.
 const TIME_TO_LIVE_MAX: Duration = Duration::from_secs(3600);
-/// Wait after an error, before the canary starts again. The log has the error.
+/// Delay before the canary restarts after an error. The error is logged.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
 /// The canary of one node.
@@ -39,7 +41,7 @@ pub(crate) struct Canary {
     interval: Duration,
     time_to_live: Duration,
     servers: Vec<String>,
-    /// The node's port for administration.
+    /// URL of the node's admin port.
     admin: String,
     trust: Trust,
     data_dir: PathBuf,
@@ -49,7 +51,8 @@ pub(crate) struct Canary {
 }
 
 impl Canary {
-    /// The canary, if the config turns it on. It trusts only the node's own `certificate`, whatever names that has.
+    /// Creates the canary if the config enables it. It trusts only the node's own `certificate`,
+    /// regardless of the names in it.
     pub(crate) fn from_context(
         context: &NodeContext,
         server: SocketAddr,
@@ -73,21 +76,19 @@ impl Canary {
         })
     }
 
-    /// Sends and receives until the future is dropped.
+    /// Sends and receives messages until the future is dropped.
     pub(crate) async fn run(self) {
         let mut last_arrival = Instant::now();
         loop {
             let has_arrived = AtomicBool::new(false);
             if let Err(error) = self.run_once(&has_arrived).await {
-                tracing::warn!(
-                    error = format!("{error:#}"),
-                    "the canary failed and starts again"
-                );
+                tracing::warn!(error = format!("{error:#}"), "canary failed; restarting");
             }
             if has_arrived.into_inner() {
                 last_arrival = Instant::now();
             }
-            // No message arrives until an attempt succeeds. Let the metric grow meanwhile, so that its alert fires.
+            // No message arrives until an attempt succeeds. Keep the metric growing in the
+            // meantime, so that its alert fires.
             for shard in 0..self.shards {
                 let wait_secs = last_arrival.elapsed().as_secs_f64();
                 metrics::CANARY_WAIT.of(ShardId(shard)).set(wait_secs);
@@ -96,7 +97,7 @@ impl Canary {
         }
     }
 
-    /// Runs until an error. Sets `has_arrived` when a message arrives.
+    /// Runs until an error occurs. Sets `has_arrived` when a message arrives.
     async fn run_once(&self, has_arrived: &AtomicBool) -> anyhow::Result<()> {
         let token = self.data_dir.join("admin.token");
         let token = tokio::fs::read_to_string(&token)
@@ -110,7 +111,7 @@ impl Canary {
         try_join_all(shards).await.map(drop)
     }
 
-    /// Sends to one shard and receives from it, until a client has ended.
+    /// Sends to and receives from one shard until either client terminates.
     async fn probe(
         &self,
         admin: &Admin,
@@ -152,8 +153,8 @@ impl Canary {
                             record_arrival(shard, &mut tracker, &delivery.envelope.id);
                         }
                         Incoming::Copy(_) | Incoming::Notice(_) => {}
-                        // The message expired, or a copy of this node received it. The state of the open messages is
-                        // unknown, so forget them.
+                        // The message expired, or a clone of this node received it. The state of
+                        // the in-flight messages is unknown, so discard them.
                         Incoming::Skipped { .. } | Incoming::Missing { .. } => {
                             tracker = InFlightTracker::default();
                         }
@@ -168,15 +169,16 @@ impl Canary {
         }
     }
 
-    /// An account name that belongs to this shard.
+    /// Returns an account name that maps to this shard.
     fn user_for_shard(&self, shard: ShardId) -> String {
         let mut names = (0_u64..).map(|number| format!("{}-{number}", self.name));
         let found = names.find(|name| ShardId::of_str(name, self.shards) == shard);
         found.expect("the hash reaches every shard")
     }
 
-    /// Options for a client of this account, which is created if it does not exist. The client registers a new device
-    /// each time, so that a lost file or a removed device never locks the canary out.
+    /// Registers a device for this account, creating the account if necessary, and returns the
+    /// client options. A new device is registered each time, so that a lost file or a removed
+    /// device never locks the canary out.
     async fn register_device(&self, admin: &Admin, user: &str) -> anyhow::Result<Options> {
         match admin.remove_device(user, DEVICE).await {
             Err(AdminError::Rejected(rejection)) if rejection.code == Code::NotFound => {}
@@ -207,7 +209,7 @@ fn record_arrival(shard: ShardId, tracker: &mut InFlightTracker, id: &str) {
 
 fn count_lost(shard: ShardId, lost: u64) {
     if lost > 0 {
-        tracing::error!(%shard, lost, "accepted messages of the canary are lost");
+        tracing::error!(%shard, lost, "accepted canary messages were lost");
         metrics::CANARY_LOST.handle().increment(lost);
     }
 }

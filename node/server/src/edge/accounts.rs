@@ -1,4 +1,4 @@
-//! Sign-up and the settings of a user's own account: `roost.accounts.v1` over gRPC.
+//! The `roost.accounts.v1` gRPC service: sign-up and a user's own account settings.
 
 use std::sync::Arc;
 
@@ -28,7 +28,8 @@ use tonic::{Request, Response, Status};
 
 use super::to_status;
 
-/// Largest request about an account: a profile with a picture. Any client may send it.
+/// Maximum size of an account request, enough for a profile with an avatar. Any client may send
+/// this much.
 pub(crate) const ACCOUNT_BYTES_MAX: usize = 68 * 1024;
 
 /// The accounts service.
@@ -37,13 +38,14 @@ pub struct AccountsService {
 }
 
 impl AccountsService {
-    /// Rejects requests until the node has joined its cluster.
+    /// Creates the service. It rejects requests until the node has joined its cluster.
     #[must_use]
     pub fn new(services: Arc<ServiceHandle>) -> Self {
         Self { services }
     }
 
-    /// The connection of a call, which counts as a valid request, and the accounts.
+    /// Records a valid request on the call's connection, and returns the connection and the
+    /// accounts API.
     fn begin_call<T>(
         &self,
         request: &Request<T>,
@@ -57,7 +59,7 @@ impl AccountsService {
         Ok((connection, &sessions.accounts))
     }
 
-    /// Logs in the device that makes a call to manage its account.
+    /// Authenticates the calling device for a call that manages its account.
     async fn authenticate_manager<T>(
         &self,
         request: Request<T>,
@@ -71,7 +73,7 @@ impl AccountsService {
         Ok((accounts, caller, request.into_inner()))
     }
 
-    /// Logs in the device that makes a call.
+    /// Authenticates the calling device.
     async fn authenticate<T>(
         &self,
         request: Request<T>,
@@ -324,13 +326,13 @@ impl Accounts for AccountsService {
     }
 }
 
-/// The credential in a call's metadata.
+/// Extracts the credential from a call's metadata.
 fn parse_credential(metadata: &MetadataMap) -> Result<Credential, Status> {
     let header = metadata.get("authorization");
     let header = header.and_then(|value| value.to_str().ok());
     header.and_then(Credential::from_header).ok_or_else(|| {
         let reason =
-            "this call needs the metadata `authorization: Basic BASE64`, of USER/DEVICE:KEY";
+            "this call requires the metadata `authorization: Basic BASE64`, where BASE64 encodes USER/DEVICE:KEY";
         to_status(&client_errors::permanent(Code::Unauthenticated, reason))
     })
 }

@@ -1,4 +1,4 @@
-//! The port for clients. It speaks only HTTP/2.
+//! The client port, which supports only HTTP/2.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +13,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-/// Maximum number of streams of one connection. A gateway with more sessions opens more connections.
-/// A burst of streams takes 1.5 KiB each until the connection ends, even if all are rejected.
+/// Maximum number of concurrent streams per connection. A gateway with more sessions opens more
+/// connections. Each stream in a burst uses 1.5 KiB until the connection closes, even if it is
+/// rejected.
 const STREAMS_MAX: u32 = 512;
 
-/// A connection that answers no ping for this long is closed. A phone that changes between networks needs some of it.
+/// Time after which a connection that has not responded to a ping is closed. It allows for a phone
+/// that is switching networks.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Serves, with TLS if there are settings for it, until `stopping` is cancelled, and then until all open calls have ended.
+/// Serves clients, with TLS if configured, until `stopping` is cancelled, and then waits for all
+/// open calls to finish.
 pub(crate) async fn serve(
     listener: Listener,
     routes: Routes,
@@ -33,7 +36,7 @@ pub(crate) async fn serve(
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .max_concurrent_streams(STREAMS_MAX)
-        // The table shortens the headers of later calls, but a session is a single call.
+        // The table compresses the headers of later calls, but a session is a single call.
         .header_table_size(0);
     let stopped = stopping.child_token();
     let http2 = Http2Server::new(http2, routes, tls, stopping);
@@ -43,14 +46,16 @@ pub(crate) async fn serve(
         let serve = move |stream, permit| http2.clone().serve_connection(stream, permit);
         listener.accept(tasks, stop, serve).await;
     };
-    // Also stops accepting when this call is dropped: a runtime waits for its blocking threads when it ends.
+    // Also stop accepting if this future is dropped, because a runtime waits for its blocking
+    // threads on shutdown.
     let _accepting = stopped.drop_guard();
-    // Connections get their buffers in this thread. It allocates little else, so the buffers lie in fresh memory, of which only
-    // the written pages use RAM. Memory that other tasks have used and freed would use RAM in full.
+    // Connection buffers are allocated on this thread. It allocates little else, so the buffers are
+    // in fresh memory, where only written pages become resident. Memory that other tasks have used
+    // and freed would be fully resident.
     let runtime = Handle::current();
     let accepting = tokio::task::spawn_blocking(move || runtime.block_on(accepting));
     if let Err(error) = accepting.await {
-        tracing::error!(%error, "the node no longer accepts clients");
+        tracing::error!(%error, "the node stopped accepting clients");
     }
     connections.close();
     connections.wait().await;
@@ -71,11 +76,11 @@ mod tests {
 
     use super::*;
 
-    /// Time-out for steps that must not wait for anything.
+    /// Timeout for steps that must not block.
     const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Goal: streams that never end are limited, also after a login. The listener ends when the
-    /// calls have ended.
+    /// The number of long-lived streams is limited both before and after login. The listener stops
+    /// once the calls have finished.
     #[tokio::test]
     async fn limits_concurrent_calls_before_and_after_login() {
         const CALLS: usize = 300;
@@ -102,11 +107,15 @@ mod tests {
         for expected in [UNAUTHENTICATED_REQUESTS_MAX, REQUESTS_MAX] {
             for _ in 0..CALLS {
                 let call = client.watch(HealthCheckRequest::default());
-                open.extend(timeout(STEP_TIMEOUT, call).await.expect("no delay"));
+                open.extend(
+                    timeout(STEP_TIMEOUT, call)
+                        .await
+                        .expect("the call must not block"),
+                );
             }
             assert_eq!(open.len(), expected as usize);
             open.clear();
-            // One of the calls that have just ended is still counted until the node has seen its end.
+            // A call that has just finished still counts until the node has observed its end.
             let log_in = async || {
                 let mut request = tonic::Request::new(HealthCheckRequest::default());
                 request
@@ -120,7 +129,7 @@ mod tests {
         stopping.cancel();
         timeout(STEP_TIMEOUT, serving)
             .await
-            .expect("it ends")
+            .expect("the listener must stop")
             .unwrap();
     }
 }

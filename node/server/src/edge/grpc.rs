@@ -22,7 +22,7 @@ pub struct MessagingService {
 }
 
 impl MessagingService {
-    /// Rejects sessions until the node has joined its cluster.
+    /// Creates the service. It rejects sessions until the node has joined its cluster.
     #[must_use]
     pub fn new(services: Arc<ServiceHandle>) -> Self {
         Self { services }
@@ -47,7 +47,7 @@ impl Messaging for MessagingService {
     }
 }
 
-/// Why a client's stream ended: an undecodable frame, or a broken connection.
+/// Classifies the error that ended a client's stream as an undecodable frame or a lost connection.
 fn classify_error(status: Status) -> FrameReadError {
     static MALFORMED: Throttle = Throttle::new();
     if !is_malformed(&status) {
@@ -57,7 +57,8 @@ fn classify_error(status: Status) -> FrameReadError {
         tonic::Code::OutOfRange => Code::TooLarge,
         _ => Code::Invalid,
     };
-    // The decoder's message may contain bytes of the frame. It is sent to the client and not logged.
+    // The decoder's message may contain bytes from the frame, so it is sent to the client but not
+    // logged.
     if let Some(frames) = MALFORMED.record() {
         let code = code.as_str_name();
         tracing::warn!(frames, code, "clients sent frames that cannot be decoded");
@@ -71,7 +72,8 @@ mod tests {
 
     use super::*;
 
-    /// Goal: only errors of the decoder count as the client's fault. Method: statuses as tonic makes them.
+    /// Only decoder errors count as the client's fault. The statuses are built the way tonic builds
+    /// them.
     #[test]
     fn connection_error_is_not_reported_as_malformed_frame() {
         let code = |status| match classify_error(status) {

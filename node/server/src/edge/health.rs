@@ -1,7 +1,8 @@
-//! Health and metrics over HTTP.
+//! Health checks and metrics over HTTP.
 //!
-//! The port has a thread of its own. While a disk hangs, all threads of the node may wait for it, and `/healthz` must still say
-//! that the process is alive. Otherwise it would be killed before the disk can recover.
+//! The port is served on a dedicated thread. A hung disk may block all of the node's threads, and
+//! `/healthz` must still report that the process is alive. Otherwise the node would be killed
+//! before the disk can recover.
 
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -23,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-/// The bound port, in its thread.
+/// A handle to the bound port and its thread.
 pub(crate) struct HealthPort {
     start: oneshot::Sender<(Router, CancellationToken)>,
 }
@@ -32,13 +33,13 @@ impl HealthPort {
     /// Starts the thread, which binds the port.
     ///
     /// # Errors
-    /// Those of `bind`, or if no thread can be started.
+    /// Fails if `bind` fails or the thread cannot be spawned.
     pub(crate) fn bind(
         bind: impl FnOnce() -> anyhow::Result<Listener> + Send + 'static,
     ) -> anyhow::Result<Self> {
         let (start, started) = oneshot::channel();
         let (bind_tx, bind_rx) = mpsc::channel();
-        // The port belongs to the runtime in which it is bound.
+        // The socket belongs to the runtime in which it is bound.
         let run = async move {
             let listener = match bind() {
                 Ok(listener) => listener,
@@ -53,31 +54,32 @@ impl HealthPort {
         thread.spawn(
             move || match Runtime::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime.block_on(run),
-                Err(error) => tracing::error!(%error, "the port for health cannot be served"),
+                Err(error) => tracing::error!(%error, "failed to serve the health port"),
             },
         )?;
         bind_rx
             .recv()
-            .context("the thread of the port for health has ended")??;
+            .context("the health port's thread exited")??;
         Ok(Self { start })
     }
 
-    /// Answers requests until `stopping` is cancelled. Must be called in the node's runtime.
+    /// Serves requests until `stopping` is cancelled. Must be called from the node's runtime.
     pub(crate) fn serve(self, services: Arc<ServiceHandle>, stopping: CancellationToken) {
         drop(self.start.send((routes(services), stopping)));
     }
 }
 
-/// The node whose health is asked for.
+/// The handlers' access to the node.
 #[derive(Clone)]
 struct ProbeState {
     services: Arc<ServiceHandle>,
-    /// The node's own threads.
+    /// The node's main runtime.
     runtime: Handle,
 }
 
 impl ProbeState {
-    /// Asks in one of the node's threads, because the answer may need a lock that another one holds while it waits for the disk.
+    /// Runs `query` on one of the node's threads, because it may need a lock held by a thread that
+    /// is blocked on the disk.
     async fn run_on_node<T: Send + 'static>(
         self,
         query: impl FnOnce(&ServiceHandle) -> T + Send + 'static,
@@ -90,7 +92,7 @@ impl ProbeState {
     }
 }
 
-/// `/healthz`, `/readyz` and `/metrics`.
+/// Builds the routes `/healthz`, `/readyz` and `/metrics`.
 fn routes(services: Arc<ServiceHandle>) -> Router {
     Router::new()
         .route(
@@ -119,7 +121,7 @@ fn routes(services: Arc<ServiceHandle>) -> Router {
                     .map(Option::unwrap_or_default)
             }),
         )
-        // Only a request with a route counts as valid.
+        // Only a request that matches a route counts as valid.
         .route_layer(map_request(async |request: Request| {
             Connection::from_extensions(request.extensions()).record_request();
             request
@@ -130,7 +132,8 @@ fn routes(services: Arc<ServiceHandle>) -> Router {
         })
 }
 
-/// Serves until `stopping` is cancelled. The node has ended by then, so open requests get no answer.
+/// Serves until `stopping` is cancelled. The node has stopped by then, so in-flight requests are
+/// dropped.
 async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) {
     let mut http1 = Builder::new();
     http1.timer(TokioTimer::new());
@@ -142,7 +145,7 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
         let stopping = stopping.clone();
         async move {
             if let Some(Err(error)) = stopping.run_until_cancelled(serving).await {
-                tracing::debug!(%error, "a connection broke");
+                tracing::debug!(%error, "connection failed");
             }
         }
     };
@@ -171,7 +174,8 @@ mod tests {
 
     use super::*;
 
-    /// Goal: a node whose disk hangs is not killed before the disk can recover. Method: the only thread of the node waits.
+    /// A node with a hung disk must not be killed before the disk can recover. The test blocks the
+    /// node's only thread.
     #[test]
     fn healthz_responds_while_all_node_threads_are_blocked() {
         let mut node = Runtime::new_multi_thread();

@@ -1,4 +1,5 @@
-//! The API for programs: HTTP and JSON, with the token of a service. `proto/openapi.json` describes it.
+//! The HTTP and JSON API for bots and backends, authenticated with a service account token. It is
+//! specified in `proto/openapi.json`.
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ use serde_json::{Map, Value, json};
 use super::http_request;
 use super::http_request::HttpError;
 
-/// Bytes of a program's request. A larger one gets `TOO_LARGE`.
+/// Maximum size of an HTTP API request body. Larger requests fail with `OVERSIZE_PROBABILITY`.
 const API_REQUEST_BYTES_MAX: usize = 2 << 20;
 
 const OPENAPI_SPEC: &str = include_str!("../../../../proto/openapi.json");
@@ -44,7 +45,7 @@ pub(super) fn routes(services: Arc<ServiceHandle>) -> Router {
         .with_state(services)
 }
 
-/// A request whose token is not checked yet.
+/// A caller whose token has not been verified yet.
 struct Caller {
     sessions: Arc<Sessions>,
     connection: Connection,
@@ -181,12 +182,13 @@ async fn put_group(
     Ok(response)
 }
 
-/// Reads a JSON object. The caller has checked the token, so strangers cannot make a node hold a body.
+/// Reads the body as a JSON object. The token is verified first, so unauthenticated clients cannot
+/// make a node buffer a body.
 async fn read_json<T: DeserializeOwned>(body: Body) -> Result<T, HttpError> {
-    let reason = "the request has more than 2 MiB, or has broken off";
+    let reason = "the request exceeds 2 MiB or was interrupted";
     let bytes = to_bytes(body, API_REQUEST_BYTES_MAX).await;
     let bytes = bytes.map_err(|_| client_errors::permanent(Code::TooLarge, reason))?;
-    // Serde would also take a list for an object.
+    // Serde would otherwise also accept an array in place of an object.
     let object: Map<String, Value> = serde_json::from_slice(&bytes).map_err(invalid)?;
     T::deserialize(Value::Object(object)).map_err(invalid)
 }

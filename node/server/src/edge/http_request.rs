@@ -1,4 +1,4 @@
-//! What all HTTP requests have in common, apart from gRPC: a login by header, and errors as JSON.
+//! Code shared by all non-gRPC HTTP requests: header authentication and JSON errors.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ fn not_ready() -> HttpError {
     HttpError(client_errors::retryable(Code::Unavailable, reason, 0))
 }
 
-/// The device that asks, and the files.
+/// Authenticates the calling device, and returns its identity and the media service.
 pub(super) async fn authenticate<'g>(
     services: &'g ServiceHandle,
     connection: &Connection,
@@ -42,7 +42,7 @@ pub(super) async fn authenticate<'g>(
     let credential = headers.get(header::AUTHORIZATION);
     let credential = credential.and_then(|value| Credential::from_header(value.to_str().ok()?));
     let credential = credential.ok_or_else(|| {
-        let reason = "this needs the header `authorization: Basic BASE64`, of USER/DEVICE:KEY";
+        let reason = "this request requires the header `authorization: Basic BASE64`, where BASE64 encodes USER/DEVICE:KEY";
         HttpError(client_errors::permanent(Code::Unauthenticated, reason))
     })?;
     connection.record_request();
@@ -50,7 +50,7 @@ pub(super) async fn authenticate<'g>(
     Ok((caller, media))
 }
 
-/// An error as a browser or a program sees it.
+/// An error that is returned to an HTTP client as JSON.
 pub(super) struct HttpError(pub(super) v1::Error);
 
 impl From<v1::Error> for HttpError {

@@ -1,4 +1,5 @@
-//! Files over HTTP: uploads by the protocol of tus.io (version 1.0), and downloads with ranges (RFC 9110, section 14).
+//! File transfer over HTTP: resumable uploads with the tus.io protocol (version 1.0), and downloads
+//! with range requests (RFC 9110, section 14).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -37,21 +38,21 @@ const METHOD_OVERRIDE: HeaderName = HeaderName::from_static("x-http-method-overr
 const UPLOAD_METADATA: HeaderName = HeaderName::from_static("upload-metadata");
 const OFFSET_STREAM: &str = "application/offset+octet-stream";
 
-/// Bytes that are gathered before they go to the nodes.
+/// Number of upload bytes buffered before they are sent to the nodes.
 const UPLOAD_BUFFER_BYTES: usize = BLOCK_BYTES / 2;
-/// Blocks of a download that are read at the same time.
+/// Number of blocks that a download reads concurrently.
 const READ_AHEAD: usize = 2;
-/// A client that sends nothing for this long has to continue its upload with a new request.
+/// Idle time after which a client must resume its upload with a new request.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the requests need.
+/// The handlers' shared state.
 type AppState = State<Arc<ServiceHandle>>;
 
-/// The path below which clients reach this port. Empty at the root.
+/// The path prefix under which clients reach this port. Empty at the root.
 #[derive(Clone)]
 struct BasePath(Arc<str>);
 
-/// `/media`, for the ports of all clients. The locations of uploads start with `base_path`.
+/// Builds the `/media` routes for all client-facing ports. Upload locations start with `base_path`.
 pub(crate) fn routes(services: Arc<ServiceHandle>, base_path: &str) -> axum::Router {
     let create = post(create).layer(Extension(BasePath(base_path.into())));
     let file = get(download)
@@ -70,7 +71,7 @@ pub(crate) fn routes(services: Arc<ServiceHandle>, base_path: &str) -> axum::Rou
         .with_state(services)
 }
 
-/// The path of a link, as [`Media::link`] makes it.
+/// The path parameters of a link created by [`Media::link`].
 #[derive(Deserialize)]
 struct Link {
     owner: String,
@@ -80,8 +81,8 @@ struct Link {
 }
 
 impl Link {
-    /// The file, on behalf of its owner. The proof in a valid link counts as a login of its connection, so that the transfer may take
-    /// its time.
+    /// Returns the file and its owner's identity. The proof in a valid link counts as a login on
+    /// the connection, so that the transfer can take as long as it needs.
     async fn resolve(
         &self,
         media: &Media,
@@ -100,7 +101,7 @@ impl Link {
     }
 }
 
-/// Pages of other hosts may use links, because they contain their own proof.
+/// Pages from any origin may use links, because a link contains its own proof.
 const ALLOW_ANY_ORIGIN: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
 
 async fn preflight() -> impl IntoResponse {
@@ -125,7 +126,7 @@ async fn download_by_link(
     Ok(([ALLOW_ANY_ORIGIN], content))
 }
 
-/// Takes a whole file in one request.
+/// Receives an entire file in one request.
 async fn upload_by_link(
     State(services): AppState,
     Extension(connection): Extension<Connection>,
@@ -141,7 +142,7 @@ async fn upload_by_link(
     let mut writer = media.write(caller, file, 0);
     store_body(&mut writer, body).await?;
     if !writer.is_complete() {
-        return Err(invalid("there are fewer bytes than announced"));
+        return Err(invalid("the body is shorter than the declared size"));
     }
     writer.finish().await?;
     Ok((StatusCode::CREATED, [ALLOW_ANY_ORIGIN]))
@@ -171,8 +172,8 @@ async fn tus_options(State(services): AppState) -> impl IntoResponse {
     (StatusCode::NO_CONTENT, headers)
 }
 
-/// Begins an upload. `Upload-Metadata` may have `filetype`, `to` (the user or group that may read the file) and `sha256` (in
-/// hexadecimal digits).
+/// Creates an upload. `Upload-Metadata` may contain `filetype`, `to` (the user or group that may
+/// read the file) and `sha256` (in hexadecimal).
 async fn create(
     State(services): AppState,
     Extension(BasePath(base_path)): Extension<BasePath>,
@@ -181,11 +182,12 @@ async fn create(
 ) -> Result<impl IntoResponse, HttpError> {
     let (caller, media) = authenticate(&services, &connection, &headers).await?;
     let size = parse_number_header(&headers, &UPLOAD_LENGTH);
-    let size = size.ok_or_else(|| invalid("an upload needs the header Upload-Length"))?;
+    let size = size.ok_or_else(|| invalid("an upload requires the Upload-Length header"))?;
     let upload_metadata =
-        parse_metadata(&headers).ok_or_else(|| invalid("Upload-Metadata cannot be read"))?;
+        parse_metadata(&headers).ok_or_else(|| invalid("invalid Upload-Metadata header"))?;
     let field = |name| upload_metadata.get(name).cloned().unwrap_or_default();
-    let digest = decode_hex(&field("sha256")).ok_or_else(|| invalid("sha256 has other digits"))?;
+    let digest =
+        decode_hex(&field("sha256")).ok_or_else(|| invalid("sha256 is not valid hexadecimal"))?;
     let new = NewFile {
         size,
         media_type: field("filetype"),
@@ -201,7 +203,7 @@ async fn create(
     Ok((StatusCode::CREATED, headers))
 }
 
-/// Says how much of an upload is there.
+/// Reports how many bytes of an upload are stored.
 async fn upload_status(
     State(services): AppState,
     Extension(connection): Extension<Connection>,
@@ -219,7 +221,8 @@ async fn upload_status(
     Ok((StatusCode::OK, headers))
 }
 
-/// Continues an upload. The answer to the last bytes means that the file is on the disks of a majority.
+/// Appends to an upload. The response to the final bytes means that the file is on disk on a
+/// majority of replicas.
 async fn append(
     State(services): AppState,
     Extension(connection): Extension<Connection>,
@@ -254,7 +257,7 @@ async fn append(
     Ok((StatusCode::NO_CONTENT, headers).into_response())
 }
 
-/// For clients that can send no `PATCH` or `DELETE`, the header names the method.
+/// Dispatches on the method override header, for clients that cannot send `PATCH` or `DELETE`.
 async fn override_method(
     services: AppState,
     connection: Extension<Connection>,
@@ -274,11 +277,11 @@ async fn override_method(
     }
 }
 
-/// Stores what a request brings, until it ends or breaks.
+/// Stores the request body until it ends or fails.
 async fn store_body(writer: &mut Writer, body: Body) -> Result<(), HttpError> {
     let (mut body, mut buffer) = (body.into_data_stream(), BytesMut::new());
     loop {
-        // What came before an error is kept, so that the client need not send it again.
+        // Bytes received before an error are stored, so that the client need not resend them.
         let next = timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await;
         let (bytes, is_done) = match next {
             Ok(Some(Ok(bytes))) => (bytes, false),
@@ -310,7 +313,7 @@ async fn delete_file(
     Ok((StatusCode::NO_CONTENT, [(TUS_RESUMABLE, TUS_VERSION)]).into_response())
 }
 
-/// Notes that the device has the file, or does not want it.
+/// Records that the device has downloaded the file or does not want it.
 async fn release(
     State(services): AppState,
     Extension(connection): Extension<Connection>,
@@ -334,7 +337,7 @@ async fn download(
     file_response(media, file, transfer, &headers).await
 }
 
-/// The answer with a file, or the wanted part of it.
+/// Builds the response with the file or the requested range.
 async fn file_response(
     media: &Arc<Media>,
     file: File,
@@ -344,7 +347,7 @@ async fn file_response(
     if !file.row.is_complete {
         return Err(HttpError(client_errors::permanent(
             Code::NotFound,
-            "the upload has not ended",
+            "the upload is not complete",
         )));
     }
     let size = file.row.size;
@@ -385,14 +388,15 @@ async fn file_response(
     response.body(body).map_err(|_| {
         HttpError(client_errors::permanent(
             Code::Internal,
-            "the media type cannot be sent",
+            "the media type is not a valid header value",
         ))
     })
 }
 
-/// The media type as a browser may know it. Links are on the origin of the chat, where no script of a user may run.
+/// Returns a media type that is safe to serve to a browser. Links share the web app's origin, where
+/// user-supplied scripts must not run.
 fn safe_content_type(declared: &str) -> &str {
-    // After a comma a browser would find another type.
+    // A browser would parse another type after a comma.
     let is_safe = |kind: &&str| {
         let mut prefixes = ["image/", "audio/", "video/"].iter();
         prefixes.any(|prefix| kind.starts_with(prefix)) && !kind.contains(',')
@@ -402,7 +406,8 @@ fn safe_content_type(declared: &str) -> &str {
         .unwrap_or("application/octet-stream")
 }
 
-/// The bytes of this range, block by block. The first block is read at once, so that an error can still be the answer.
+/// Streams the bytes of this range, block by block. The first block is read up front, so that an
+/// error can still be returned as the response.
 async fn stream_range(
     media: &Arc<Media>,
     file: File,
@@ -432,8 +437,9 @@ async fn stream_range(
     let rest = rest.map(read).buffered(READ_AHEAD);
     let blocks = stream::iter([Ok(first_block)]).chain(rest);
     let blocks = blocks.map_err(|error| std::io::Error::other(error.message));
-    // A task reads the blocks, because the server polls a body only while its client reads. The
-    // task ends with the body, or when the connection drops the blocks that it waits for.
+    // A separate task reads the blocks, because the server polls a body only while its client is
+    // reading. The task exits when the body is dropped, or when the connection drops the blocks
+    // that it is waiting for.
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let mut blocks = std::pin::pin!(blocks);
@@ -446,7 +452,8 @@ async fn stream_range(
     Ok(ReceiverStream::new(receiver))
 }
 
-/// Reads a `Range` header with a single range. `None` for others, which are ignored; empty if nothing of the range exists.
+/// Parses a `Range` header with a single range. Returns `None` for any other header, which is
+/// ignored, and an empty range if it is unsatisfiable.
 fn parse_range(range: &str, size: u64) -> Option<Range<u64>> {
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
     if first.is_empty() {
@@ -465,7 +472,7 @@ fn parse_number_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
-/// Reads `Upload-Metadata`: names with values in base64, separated by commas.
+/// Parses `Upload-Metadata`: comma-separated names with base64-encoded values.
 fn parse_metadata(headers: &HeaderMap) -> Option<BTreeMap<String, String>> {
     let Some(text) = headers.get(UPLOAD_METADATA) else {
         return Some(BTreeMap::new());
@@ -478,7 +485,7 @@ fn parse_metadata(headers: &HeaderMap) -> Option<BTreeMap<String, String>> {
     pairs.collect()
 }
 
-/// The bytes that hexadecimal digits stand for.
+/// Decodes a hexadecimal string.
 fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     let pairs = digits.as_bytes().chunks(2);
     let pairs = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());

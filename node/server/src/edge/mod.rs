@@ -1,4 +1,4 @@
-//! Listeners. Each translates one protocol and makes no decisions of its own.
+//! The node's listeners. Each translates one protocol and contains no business logic.
 
 pub mod accounts;
 pub mod admin;
@@ -14,7 +14,7 @@ pub(crate) mod websocket;
 
 use roost_proto::v1::{self, Code};
 
-/// Makes a gRPC status of an error: the nearest of gRPC's own codes, with the whole error in its details.
+/// Converts an error to a gRPC status with the closest gRPC code and the full error in its details.
 fn to_status(error: &v1::Error) -> tonic::Status {
     let code = match error.code() {
         Code::NotFound => tonic::Code::NotFound,

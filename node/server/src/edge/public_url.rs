@@ -12,14 +12,14 @@ use reqwest::Url;
 use roost_base::config::Config;
 use tower::Layer as _;
 
-/// Serves `routes` both at the root and below `base_path`.
+/// Serves `routes` both at the root and under `base_path`.
 pub(super) fn mount(routes: Router, base_path: String) -> Router {
     if base_path.is_empty() {
         return routes;
     }
     let strip = middleware::from_fn(move |mut request: Request, next: Next| {
         let uri = request.uri();
-        // The chat loads its files by relative URLs, which need the trailing slash.
+        // The web app loads its assets by relative URLs, which need the trailing slash.
         let redirect = (uri.path() == base_path).then(|| {
             let query = uri.query().map(|query| format!("?{query}"));
             Redirect::temporary(&format!("{base_path}/{}", query.unwrap_or_default()))

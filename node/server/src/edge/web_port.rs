@@ -1,7 +1,9 @@
-//! The port for browsers: the chat, sessions over WebSocket, accounts over gRPC-Web, the API for programs, and XMPP over WebSocket (RFC 7395).
+//! The web port: serves the web app, sessions over WebSocket, accounts over gRPC-Web, the HTTP API,
+//! and XMPP over WebSocket (RFC 7395).
 //!
-//! A page keeps its device's key in the browser. So its policy lets it connect to the nodes of this cluster only, and only pages
-//! of these nodes and of `web.origins` can use the answers of this port.
+//! The web app stores its device key in the browser. Its content security policy therefore allows
+//! connections only to this cluster's nodes, and CORS allows only pages from these nodes and from
+//! `web.origins` to read this port's responses.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -42,24 +44,24 @@ use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use super::http_request::HttpError;
 use super::{http_api, http_request, media, public_url, websocket};
 
-/// What pages may load: only what this node serves.
+/// The base content security policy: pages may load only what this node serves.
 const BASE_CSP: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; \
                               style-src 'self' 'unsafe-inline'; script-src 'self'; frame-ancestors 'none'; \
                               form-action 'self'; connect-src 'self'";
 
-/// The path of sessions.
+/// Path of the WebSocket for native sessions.
 const SESSION_PATH: &str = "/session";
-/// The path of XMPP over WebSocket.
+/// Path of the WebSocket for XMPP.
 const XMPP_PATH: &str = "/xmpp-websocket";
 
-/// Size of a WebSocket's buffers, which grow for larger messages. Most WebSockets are idle, and the
-/// default is 128 KiB.
+/// Initial size of a WebSocket's buffers, which grow for larger messages. Most WebSockets are idle,
+/// and the default is 128 KiB.
 const SOCKET_BUFFER_BYTES: usize = 2 * 1024;
 
-/// Maximum size of the head of a request.
+/// Maximum size of a request head.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// What the requests of this port need.
+/// The handlers' shared state.
 #[derive(Clone)]
 struct WebState {
     services: Arc<ServiceHandle>,
@@ -67,24 +69,27 @@ struct WebState {
     push_key: Arc<str>,
 }
 
-/// The WebSockets of one connection. They are tasks of their own, but count as their connection and end with it.
+/// The WebSockets of one connection. They run as separate tasks, but count as that connection and
+/// close with it.
 #[derive(Clone, Default)]
 struct Sockets {
     closed: CancellationToken,
     open: TaskTracker,
-    /// The client that upgraded the connection. A proxy may have used it for other clients before.
+    /// The client that upgraded the connection. A proxy may have used the connection for other
+    /// clients earlier.
     client: Arc<OnceLock<Connection>>,
 }
 
 impl Sockets {
-    /// Registers a WebSocket of `client`, which is open until the token is dropped.
+    /// Registers a WebSocket for `client`. It counts as open until the token is dropped.
     fn register(&self, client: &Connection) -> TaskTrackerToken {
         self.client.get_or_init(|| client.clone());
         self.open.token()
     }
 
-    /// Ends the WebSockets of a client that sends many bytes before its login. A message is in memory until it is whole, and its size
-    /// can only be bounded for the whole connection.
+    /// Wraps `stream` to close the WebSockets of a client that sends too many bytes before login. A
+    /// message is buffered until it is complete, and its size limit can only be set once per
+    /// connection.
     fn limit_pre_auth_bytes<S>(
         &self,
         stream: S,
@@ -116,7 +121,7 @@ pub(crate) async fn serve(
     tls: Option<Arc<ServerConfig>>,
     stopping: CancellationToken,
 ) {
-    // A file that cannot be read has kept the node from starting.
+    // An unreadable key file would already have prevented the node from starting.
     let push_key = push::browser_key(&services.context.config.push).unwrap_or_default();
     let routes = routes(WebState {
         services,
@@ -129,13 +134,13 @@ pub(crate) async fn serve(
     let stopped = stopping.clone();
     let serve = move |stream, permit| {
         let (routes, tls, stopping) = (routes.clone(), tls.clone(), stopping.clone());
-        // Boxed, because the future that can be cancelled would have room for it twice.
+        // Boxed because the cancellable future would otherwise reserve space for it twice.
         let serving = Box::pin(async move {
             match tls {
                 None => serve_connection(stream, permit, routes).await,
                 Some(tls) => match tls.accept(stream).await {
                     Ok(stream) => serve_connection(stream, permit, routes).await,
-                    Err(error) => tracing::debug!(%error, "a TLS handshake failed"),
+                    Err(error) => tracing::debug!(%error, "TLS handshake failed"),
                 },
             }
         });
@@ -166,9 +171,9 @@ where
     http1.timer(TokioTimer::new()).max_buf_size(HEAD_BYTES_MAX);
     let serving = http1.serve_connection(TokioIo::new(stream), requests);
     if let Err(error) = serving.with_upgrades().await {
-        tracing::debug!(%error, "a connection broke");
+        tracing::debug!(%error, "connection failed");
     }
-    // A WebSocket goes on when the last request has been answered.
+    // A WebSocket outlives the last HTTP response.
     sockets.open.close();
     sockets.open.wait().await;
 }
@@ -178,7 +183,7 @@ fn routes(web: WebState) -> Router {
     let base_path = services.context.config.web.base_path();
     let service = AccountsService::new(Arc::clone(&services));
     let service = AccountsServer::new(service).max_decoding_message_size(ACCOUNT_BYTES_MAX);
-    // What the chat calls, also from pages of other nodes.
+    // Endpoints that the web app calls, including from pages served by other nodes.
     let calls = Router::new()
         .route("/chat.json", get(web_app_config))
         .with_state(web.clone())
@@ -201,7 +206,7 @@ fn routes(web: WebState) -> Router {
         None => routes.route("/", get(web_app_missing)),
     };
     let routes = routes
-        // Only a request with a route counts as valid.
+        // Only a request that matches a route counts as valid.
         .route_layer(middleware::map_request(async |request: Request| {
             Connection::from_extensions(request.extensions()).record_request();
             request
@@ -215,7 +220,7 @@ fn routes(web: WebState) -> Router {
     public_url::mount(routes, base_path)
 }
 
-/// Lets pages of other nodes, and of `web.origins`, use the answers.
+/// Allows cross-origin requests from other nodes' pages and from `web.origins`.
 fn cors_layer(services: Arc<ServiceHandle>) -> CorsLayer {
     let is_allowed = move |origin: &HeaderValue, _: &_| {
         let origin = origin.to_str().unwrap_or_default();
@@ -231,7 +236,7 @@ fn cors_layer(services: Arc<ServiceHandle>) -> CorsLayer {
         .expose_headers(Any)
 }
 
-/// The addresses of all nodes for browsers.
+/// Returns the web URLs of all nodes.
 fn web_urls(services: &ServiceHandle) -> Vec<String> {
     let placement = services.context.placement();
     let nodes = placement.nodes().values();
@@ -239,7 +244,8 @@ fn web_urls(services: &ServiceHandle) -> Vec<String> {
     urls.filter(|url| !url.is_empty()).collect()
 }
 
-/// The distinct origins of [`pages`]. CORS and the content security policy need them without paths.
+/// Returns the distinct origins of [`web_urls`]. CORS and the content security policy need them
+/// without paths.
 fn origins(services: &ServiceHandle) -> BTreeSet<String> {
     let urls = web_urls(services);
     urls.iter()
@@ -248,10 +254,10 @@ fn origins(services: &ServiceHandle) -> BTreeSet<String> {
 }
 
 fn with_security_headers(services: &ServiceHandle, mut response: Response) -> Response {
-    // A page whose node dies goes on at another one.
+    // A page fails over to another node if its own node dies.
     let mut policy = BASE_CSP.to_owned();
     for url in origins(services) {
-        // The address with `ws` or `wss` is that of sessions.
+        // Sessions use the same origin with `ws` or `wss`.
         let websocket_url = url.replacen("http", "ws", 1);
         policy.push_str(&format!(" {url} {websocket_url}"));
     }
@@ -266,8 +272,9 @@ fn with_security_headers(services: &ServiceHandle, mut response: Response) -> Re
     response
 }
 
-/// Lets browsers keep the files that have a hash of their content in their names. They must ask again for all others, and not by the time
-/// of a file: an older build has older files. The chat's service worker keeps each build as a whole.
+/// Lets browsers cache files that have a content hash in their name. All other files must be
+/// revalidated, and not by modification time, because an older build has older files. The web app's
+/// service worker caches each build as a unit.
 async fn set_cache_control(mut request: Request, next: middleware::Next) -> Response {
     let name = request.uri().path().trim_end_matches(".js");
     let hash = name.rsplit_once('-').map_or("", |(_, hash)| hash);
@@ -289,15 +296,15 @@ async fn set_cache_control(mut request: Request, next: middleware::Next) -> Resp
 }
 
 async fn web_app_missing() -> (StatusCode, &'static str) {
-    let message = "This node serves no chat: build it with `cargo xtask web`, and put it beside the program as `web`, or set web.static_dir.\n";
+    let message = "This node does not serve the web app: build it with `cargo xtask web` and put it next to the binary as `web`, or set web.static_dir.\n";
     (StatusCode::NOT_FOUND, message)
 }
 
-/// What the chat must know before it has an account.
+/// Returns the configuration that the web app needs before it has an account.
 async fn web_app_config(State(web): State<WebState>) -> Json<Value> {
     Json(json!({
         "nodes": web_urls(&web.services),
-        // For subscriptions at the browser's push service (RFC 8292, section 3.2).
+        // Used to subscribe to the browser's push service (RFC 8292, section 3.2).
         "push_key": *web.push_key,
     }))
 }
@@ -337,7 +344,7 @@ async fn open_xmpp(
     })
 }
 
-/// Limits a WebSocket to messages of `bytes_max`, and to small buffers.
+/// Limits a WebSocket's messages to `bytes_max`, and gives it small buffers.
 fn with_limits(upgrade: WebSocketUpgrade, bytes_max: usize) -> WebSocketUpgrade {
     upgrade
         .max_message_size(bytes_max)
@@ -346,9 +353,9 @@ fn with_limits(upgrade: WebSocketUpgrade, bytes_max: usize) -> WebSocketUpgrade 
         .write_buffer_size(SOCKET_BUFFER_BYTES)
 }
 
-/// The relation of the link to the WebSocket (XEP-0156).
+/// Link relation for the XMPP WebSocket (XEP-0156).
 const RELATION: &str = "urn:xmpp:alt-connections:websocket";
-/// Clients on pages of other hosts may ask, too.
+/// Clients on pages from any origin may fetch the host metadata.
 const ALLOW_ANY_ORIGIN: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
 
 async fn host_meta(State(web): State<WebState>, headers: HeaderMap) -> impl IntoResponse {

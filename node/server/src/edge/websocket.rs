@@ -17,19 +17,20 @@ use tokio_util::sync::CancellationToken;
 
 use super::client_port::KEEP_ALIVE_TIMEOUT;
 
-/// Maximum size of the first frame, which strangers may send.
+/// Maximum size of the first frame, which unauthenticated clients may send.
 const HELLO_BYTES_MAX: usize = 4 * 1024;
 
-/// What a frame may have besides two bodies.
+/// Allowance for a frame's fields other than its two bodies.
 const OVERHEAD_BYTES: usize = 64 * 1024;
 
-/// Returns the maximum size of a client's frame. A larger frame ends the session; a smaller one
-/// with too large a body is only rejected. Each session can hold this much in its read buffer.
+/// Returns the maximum size of a client frame. A larger frame closes the session, whereas a smaller
+/// one with an oversized body is only rejected. Each session can hold this much in its read buffer.
 pub(crate) fn frame_bytes_max(queue: &config::Queue) -> usize {
     queue.body_bytes_max as usize * 2 + OVERHEAD_BYTES
 }
 
-/// Serves a session until one side ends it, or `ended` is cancelled. A client that answers no ping, or does not read, is cut off.
+/// Serves a session until either side closes it or `closed` is cancelled. A client that does not
+/// respond to pings or stops reading is disconnected.
 pub(super) async fn serve(
     socket: WebSocket,
     sessions: &Arc<Sessions>,
@@ -49,7 +50,7 @@ pub(super) async fn serve(
         }
         std::future::ready(frame)
     });
-    // The session is a task of its own, which would read on.
+    // The session runs in a separate task, which would otherwise keep reading.
     let incoming = Box::pin(incoming.take_until(closed.cancelled_owned()));
     let mut frames = sessions.spawn(incoming, connection);
     let idle_timer = sleep(KEEP_ALIVE_INTERVAL);
@@ -82,10 +83,10 @@ pub(super) async fn serve(
     drop(timeout(CLOSE_TIMEOUT, sink.close()).await);
 }
 
-/// Time limit for the last message to a client that may not read.
+/// Timeout for sending the close message to a client that may have stopped reading.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `None` for messages that carry no frame.
+/// Decodes a WebSocket message. Returns `None` for messages that carry no frame.
 fn decode(
     message: Option<Message>,
     bytes_max: usize,
@@ -101,11 +102,11 @@ fn decode(
         Some(Message::Binary(bytes)) if bytes.len() > bytes_max => {
             invalid("the first frame must be a hello")
         }
-        // The decoder's message may contain bytes of the frame, so the client gets another one.
+        // The decoder's error may contain bytes from the frame, so the client gets a generic one.
         Some(Message::Binary(bytes)) => {
-            ClientFrame::decode(bytes).or_else(|_| invalid("this is no frame"))
+            ClientFrame::decode(bytes).or_else(|_| invalid("the message is not a valid frame"))
         }
-        Some(Message::Text(_)) => invalid("frames are binary messages"),
+        Some(Message::Text(_)) => invalid("frames must be binary messages"),
         Some(Message::Close(_)) | None => Err(FrameReadError::Connection),
     })
 }

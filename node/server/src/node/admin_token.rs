@@ -1,4 +1,5 @@
-//! The files for administrators in the data directory: the admin token, and the cluster's secret, which a first backup needs.
+//! The admin files in the data directory: the admin token, and the cluster secret, which the first
+//! backup needs.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -12,15 +13,15 @@ use roost_cluster::context::{NodeContext, Placement};
 
 use super::SECRET_FILE;
 
-/// Pause after a failed write.
+/// Delay before retrying a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The token's file.
+/// Returns the path of the token file.
 pub(super) fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("admin.token")
 }
 
-/// Writes the files whenever they differ from what the cluster says.
+/// Rewrites the files whenever they differ from the cluster state.
 pub(super) async fn keep_updated(context: Arc<NodeContext>) {
     let mut placements = context.placements.subscribe();
     loop {
@@ -28,7 +29,7 @@ pub(super) async fn keep_updated(context: Arc<NodeContext>) {
         let data_dir = context.config.data_dir.clone();
         let result = tokio::task::spawn_blocking(move || write(&data_dir, &placement)).await;
         if let Err(error) = result.unwrap_or_else(|error| Err(error.into())) {
-            tracing::warn!(%error, "the files for administrators are written later");
+            tracing::warn!(%error, "failed to write the admin files; will retry");
             tokio::time::sleep(RETRY_DELAY).await;
         } else if placements.changed().await.is_err() {
             return;
@@ -42,7 +43,8 @@ fn write(data_dir: &Path, placement: &Placement) -> anyhow::Result<()> {
     {
         token.replace(&path(data_dir))?;
     }
-    // Without a sync: a wrong content is noticed by its fingerprint, and written again at the next start.
+    // No sync is needed: bad contents are detected by their fingerprint and rewritten at the next
+    // start.
     let (file, secret) = (data_dir.join(SECRET_FILE), placement.secret.reveal());
     if !secret.is_empty() && !fs::read(&file).is_ok_and(|existing| existing == secret) {
         let mut options = OpenOptions::new();

@@ -1,8 +1,9 @@
-//! The part of a node that does not depend on files, sockets or the system clock: replicas, router, sessions, and the
-//! tasks that supervise them.
+//! The part of a node that is independent of files, sockets and the system clock: replicas, router,
+//! sessions, and the tasks that supervise them.
 //!
-//! [`run`](super::run) builds it on RocksDB, gRPC and the system clock. The simulation builds it on memory, with
-//! several nodes in one thread and many restarts of each, so that it tests the same wiring.
+//! [`run`](super::run) builds it on RocksDB, gRPC and the system clock. The simulation builds it in
+//! memory, with several nodes on one thread and many restarts of each, and so tests the same
+//! wiring.
 
 use std::sync::Arc;
 
@@ -19,24 +20,25 @@ use roost_proto::storage::Plan;
 use super::shutdown::DRAIN_MAX;
 use super::supervisor::{self, Supervisor};
 
-/// A node that belongs to a cluster. It does not serve clients or other nodes yet.
+/// A node that belongs to a cluster but does not serve clients or peers yet.
 pub struct Core {
     /// The replicas on this node.
     pub replicas: Arc<Replicas>,
-    /// Sends requests to every shard's leader.
+    /// Routes requests to shard leaders.
     pub router: Arc<Router>,
     /// The sessions on this node.
     pub sessions: Arc<Sessions>,
-    /// Answers other nodes.
+    /// Handles requests from other nodes.
     pub service: Arc<PeerService>,
 }
 
 impl Core {
-    /// Opens the replicas on the disk and starts all tasks, which run until the node shuts down. `plan` is the one that the
-    /// cluster was created with.
+    /// Opens the replicas on disk and spawns all tasks, which run until shutdown. `plan` is the
+    /// cluster's bootstrap plan.
     ///
     /// # Errors
-    /// A store that fails, or that another version wrote. A damaged replica is no error: it does not start, and is replaced.
+    /// Fails if the store fails or was written by another version. A corrupt replica is not an
+    /// error: it is not started and gets replaced.
     pub async fn build(
         context: Arc<NodeContext>,
         links: Links,
@@ -68,9 +70,10 @@ impl Core {
         })
     }
 
-    /// Rejects new sessions, transfers leaderships, and tells sessions which node to connect to.
+    /// Rejects new sessions, transfers leaderships, and redirects existing sessions to other nodes.
     pub async fn drain(&self) {
-        // Shards whose leadership was not transferred in time elect a new leader a moment later.
+        // Shards whose leader transfer does not finish in time elect a new leader shortly
+        // afterward.
         let _ = tokio::time::timeout(DRAIN_MAX, async {
             tokio::join!(
                 self.sessions.drain(DRAIN_MAX),
@@ -78,7 +81,7 @@ impl Core {
             )
         })
         .await;
-        // Close all at once, because each may wait for a sync.
+        // Close them concurrently, because each may wait for a sync.
         let replicas = self.replicas.all();
         let closed = replicas
             .iter()

@@ -1,36 +1,38 @@
-//! Divides the process's limit of open files, so that clients' connections never use up the files that the store, the
-//! links and the probes need.
+//! Splits the process's file descriptor limit, so that client connections never exhaust the
+//! descriptors needed by the store, peer links and probes.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Used when the process has no limit: the usual value of `fs.nr_open`.
+/// Used if the process has no limit. This is the usual value of `fs.nr_open`.
 const FALLBACK_LIMIT: usize = 1 << 20;
 
 /// Table files that the store keeps open.
 const STORE_FDS: usize = 512;
-/// Links from other nodes, and the same number to other nodes: three for each node.
+/// Inbound peer links, three per node. Outbound links get the same number.
 const LINK_FDS: usize = 2048;
-/// Connections of health probes and metrics collectors, and as many of administrators.
+/// Connections from health probes and metrics scrapers. Admin connections get the same number.
 const PROBE_FDS: usize = 64;
-/// Log files, files that the store is writing, and files of the runtime.
+/// Log files, files that the store is writing, and the runtime's own descriptors.
 const OTHER_FDS: usize = 128;
 
-/// Connections without a session: clients that are logging in, or are told that there is no room.
+/// Connections without a session: clients that are logging in, or being rejected because the node
+/// is full.
 const SESSIONLESS_FDS: usize = 1024;
 
-/// The number of files for each purpose.
+/// The number of file descriptors for each purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FdBudget {
     pub(crate) store: usize,
-    /// Connections of other nodes.
+    /// Connections from other nodes.
     pub(crate) peers: usize,
-    /// Connections to the port for health and metrics, and as many to the port for administrators.
+    /// Connections to the health and metrics port. The admin port gets the same number.
     pub(crate) probes: usize,
     pub(crate) clients: usize,
 }
 
 impl FdBudget {
-    /// Raises the process's limit of open files to the allowed maximum, and divides it. The default limit is often 1,024.
+    /// Raises the soft limit on open files, which often defaults to 1,024, to the hard limit and
+    /// splits it.
     pub(crate) fn allocate(sessions_max: usize) -> Self {
         let hard_limit = getrlimit(Resource::Nofile).maximum;
         let limit = Rlimit {
@@ -38,7 +40,7 @@ impl FdBudget {
             maximum: hard_limit,
         };
         if let Err(error) = setrlimit(Resource::Nofile, limit) {
-            tracing::warn!(%error, "cannot raise the limit of open files");
+            tracing::warn!(%error, "failed to raise the open file limit");
         }
         let limit = getrlimit(Resource::Nofile).current;
         let total = limit.and_then(|limit| usize::try_from(limit).ok());
@@ -48,13 +50,13 @@ impl FdBudget {
             tracing::info!(
                 connections_max,
                 sessions_max,
-                "the limit of open files is too low for session.sessions_max"
+                "the open file limit is too low for session.sessions_max"
             );
         }
         budget
     }
 
-    /// Clients get at least half of all shares.
+    /// Splits `total` descriptors, giving clients at least half.
     fn split(total: usize, sessions_max: usize) -> Self {
         let store = STORE_FDS.min(total / 4);
         let links = LINK_FDS.min(total / 16);
@@ -74,7 +76,7 @@ impl FdBudget {
 mod tests {
     use super::*;
 
-    /// Goal: at every limit the shares fit, and clients have at least half.
+    /// At any limit, the shares fit and clients get at least half.
     #[test]
     fn budget_fits_any_limit() {
         for total in [64, 300, 1024, 4096, 20_000, FALLBACK_LIMIT] {

@@ -1,4 +1,4 @@
-//! The node's periodic tasks: heartbeats, free disk space, purging of logs and of deleted rows.
+//! The node's periodic tasks: heartbeats, disk monitoring, and purging of logs and deleted rows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +13,16 @@ use roost_cluster::syncer::Stats;
 use roost_state::storage::Store;
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// Interval between checks of the disk, and of the store.
+/// Interval between checks of the disk and the store.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of log purges within [`log_age`](roost_base::config::Storage::log_age).
+/// Number of log purges within [`log_retention`](roost_base::config::Storage::log_retention).
 const LOG_PURGES_PER_AGE: u32 = 8;
-/// Number of removals of deleted rows within `storage.purge_deadline_ms`. A log may keep a message for a third of that time. Then
-/// the message may just miss one removal, and in the next one wait for a snapshot to end.
+/// Number of purges of deleted rows within `storage.purge_deadline_ms`. A log may retain a message
+/// for a third of the deadline. The message may then just miss one purge, and the next purge may
+/// have to wait for a snapshot to finish.
 const PURGES_PER_DEADLINE: u32 = 6;
 
-/// Starts all tasks. They run until the node shuts down.
+/// Spawns all tasks. They run until shutdown.
 pub(crate) fn start(replicas: &Arc<Replicas>) {
     let context = &replicas.context;
     context.spawn(send_heartbeats(Arc::clone(replicas)));
@@ -31,8 +32,8 @@ pub(crate) fn start(replicas: &Arc<Replicas>) {
     context.spawn(purge_deleted_rows(Arc::clone(context)));
 }
 
-/// Limits the memory of the metrics, and notes that the node's tasks run. Runs from the start of the process, also while the node
-/// waits for its cluster.
+/// Runs metrics upkeep to limit its memory use, and records that the node's tasks are alive. Runs
+/// from process start, even while the node is waiting for its cluster.
 pub(crate) async fn run(context: Arc<NodeContext>, metrics: Exposition) {
     let mut tick = tokio::time::interval(UPKEEP_INTERVAL);
     loop {
@@ -42,7 +43,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, metrics: Exposition) {
     }
 }
 
-/// Sends the heartbeats of all replicas, unless this node can acknowledge nothing.
+/// Sends heartbeats for all replicas, unless this node is unable to acknowledge anything.
 async fn send_heartbeats(replicas: Arc<Replicas>) {
     let mut tick = ticker(replicas.timing.heartbeat);
     loop {
@@ -61,7 +62,7 @@ async fn monitor_disk(replicas: Arc<Replicas>) {
         tick.tick().await;
         match disk_space(&context.config.data_dir) {
             Ok(space) => record_disk_space(context, &space),
-            Err(error) => tracing::warn!(%error, "cannot read the free space of the disk"),
+            Err(error) => tracing::warn!(%error, "failed to read the free disk space"),
         }
         let now = context.syncer.stats();
         record_sync_metrics(&syncs, &now);
@@ -84,7 +85,7 @@ fn record_disk_space(context: &NodeContext, space: &DiskSpace) {
             low,
             available = space.available_bytes,
             inodes = space.available_inodes,
-            "the free space of the disk crossed its reserve"
+            "free disk space crossed the reserve threshold"
         );
     }
     metrics::DISK_FREE_BYTES
@@ -93,7 +94,7 @@ fn record_disk_space(context: &NodeContext, space: &DiskSpace) {
     metrics::DISK_FREE_RATIO.handle().set(space.free_ratio());
 }
 
-/// In its own task and thread, because it blocks for as long as the disk hangs.
+/// Runs in its own task and thread, because it blocks for as long as the disk hangs.
 async fn record_store_metrics(store: Arc<dyn Store>) {
     let mut tick = ticker(DISK_CHECK_INTERVAL);
     loop {
@@ -113,9 +114,9 @@ async fn record_store_metrics(store: Arc<dyn Store>) {
                     gauge.handle().set(value);
                 }
             }
-            Ok(Err(error)) => tracing::warn!(%error, "cannot read the store's sizes"),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to read the store's size"),
             Err(error) => {
-                tracing::error!(%error, "the task that reads the store's sizes ended early")
+                tracing::error!(%error, "store metrics task exited unexpectedly")
             }
         }
     }
@@ -139,18 +140,19 @@ async fn purge_logs(replicas: Arc<Replicas>) {
                 })
                 .await
             {
-                tracing::error!(shard = %replica.shard(), %error, "cannot purge a log");
+                tracing::error!(shard = %replica.shard(), %error, "failed to purge a log");
             }
         }
     }
 }
 
-/// Removes deleted rows from every file, within the bound that contract C5 states.
+/// Purges deleted rows from all files within the deadline stated in contract C5.
 async fn purge_deleted_rows(context: Arc<NodeContext>) {
     let deadline = Duration::from_millis(context.config.storage.purge_deadline_ms);
     let mut tick = ticker(deadline / PURGES_PER_DEADLINE);
-    // The first removal is delayed. If a file is damaged, it is better that a replica reads the damage, because only that
-    // replica is then replaced. If a compaction reads it, RocksDB accepts no more writes and the whole node must end.
+    // Delay the first purge. If a file is corrupt, it is better for a replica to hit the
+    // corruption, because only that replica is then replaced. If a compaction hits it, RocksDB
+    // rejects all further writes and the whole node must exit.
     tick.reset();
     loop {
         tick.tick().await;
@@ -171,17 +173,18 @@ async fn purge_deleted_rows(context: Arc<NodeContext>) {
                     .set(purged.deferred as f64);
             }
             Ok(Err(error)) => {
-                tracing::error!(%error, "cannot remove deleted rows from the store's files");
-                // If a compaction found damage, RocksDB accepts no more writes. This sync makes even an idle node notice
-                // that, and end.
+                tracing::error!(%error, "failed to purge deleted rows from the store's files");
+                // Once a compaction has found corruption, RocksDB rejects all writes. This sync
+                // makes even an idle node detect that and exit.
                 context.syncer.request(Box::new(|| ()));
             }
-            Err(error) => tracing::error!(%error, "the removal of deleted rows ended early"),
+            Err(error) => tracing::error!(%error, "purge of deleted rows exited unexpectedly"),
         }
     }
 }
 
-/// The largest size of one log at which all logs together take at most `most` bytes. Shorter logs lose nothing.
+/// Returns the largest per-log size at which all logs together take at most `total_max` bytes.
+/// Shorter logs are unaffected.
 fn per_log_limit(mut lengths: Vec<u64>, total_max: u64) -> u64 {
     lengths.sort_unstable();
     let (mut remaining, mut logs) = (total_max, lengths.len() as u64);
@@ -199,7 +202,7 @@ fn record_sync_metrics(before: &Stats, now: &Stats) {
     let syncs = now.syncs - before.syncs;
     if syncs > 0 {
         let callbacks_per_sync = (now.completed - before.completed) as f64 / syncs as f64;
-        // Records the mean of the last second once for each sync.
+        // Record the last second's mean once per sync.
         for _ in 0..syncs {
             metrics::SYNC_CALLBACKS.handle().record(callbacks_per_sync);
         }

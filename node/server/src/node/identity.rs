@@ -1,8 +1,10 @@
-//! The node's identity, in a row of its store and in the file `identity` beside the store.
+//! The node's identity, stored both in a row of the store and in the `identity` file next to the
+//! store.
 //!
-//! The file is durable before any replica of the node votes or answers. So a node that lost its store knows that it had
-//! one: it rebuilds under the same node id, and never passes for a new node or for its former replicas. In a data
-//! directory without the file, no replica has answered anything yet.
+//! The file is durable before any of the node's replicas votes or responds. A node that lost its
+//! store therefore knows that it had one: it rebuilds under the same node id, and never poses as a
+//! new node or as its former replicas. If the file is absent, no replica in this data directory has
+//! responded to anything yet.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -23,10 +25,11 @@ use roost_state::storage::{Batch, Store, value};
 const FILE_NAME: &str = "identity";
 const TEMP_FILE_NAME: &str = "identity.new";
 
-/// Writes the file for a node of this cluster, unless `known`, which is in the file now, is up to date.
+/// Writes the identity file for a member of `cluster`, unless its `current` contents are up to
+/// date.
 ///
 /// # Errors
-/// I/O errors.
+/// Fails on I/O errors.
 pub(crate) fn update_file(
     data_dir: &Path,
     me: NodeId,
@@ -48,7 +51,7 @@ pub(crate) fn update_file(
     Ok(identity_file)
 }
 
-/// Keeps the file up to date while the cluster changes.
+/// Keeps the file up to date as the cluster changes.
 pub(crate) async fn keep_updated(context: Arc<NodeContext>) {
     let (data_dir, me) = (context.config.data_dir.clone(), context.node_id);
     let mut placements = context.placements.subscribe();
@@ -60,8 +63,8 @@ pub(crate) async fn keep_updated(context: Arc<NodeContext>) {
             tokio::task::spawn_blocking(move || update_file(&data_dir, me, &cluster, previous));
         match task.await {
             Ok(Ok(task)) => current = Some(task),
-            Ok(Err(error)) => tracing::warn!(%error, "cannot update the file identity"),
-            Err(error) => tracing::warn!(%error, "the update of the file identity ended early"),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to update the identity file"),
+            Err(error) => tracing::warn!(%error, "identity file update exited unexpectedly"),
         }
         if placements.changed().await.is_err() {
             return;
@@ -69,11 +72,11 @@ pub(crate) async fn keep_updated(context: Arc<NodeContext>) {
     }
 }
 
-/// Reads the store's identity row. A new store gets one: with the id of the node that lost its store, if there is one, and
-/// always with a new id of the store.
+/// Reads the store's identity row, creating it in a new store. A node that lost its store keeps its
+/// node id, but the store id is always new.
 ///
 /// # Errors
-/// Errors of the store.
+/// Fails if the store fails.
 pub(crate) fn load_or_create(
     store: &dyn Store,
     identity_file: Option<&IdentityFile>,
@@ -96,25 +99,24 @@ pub(crate) fn load_or_create(
     Ok(identity)
 }
 
-/// Reads the file, if there is one.
+/// Reads the identity file, if it exists.
 ///
 /// # Errors
-/// A file that cannot be read, is damaged, or was written by a newer version.
+/// Fails if the file is unreadable, is corrupt, or was written by a newer version.
 pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<IdentityFile>> {
     let path = data_dir.join(FILE_NAME);
     let bytes = match fs::read(&path) {
         Ok(bytes) => Bytes::from(bytes),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => {
-            return Err(error).with_context(|| format!("cannot read {}", path.display()));
+            return Err(error).with_context(|| format!("failed to read {}", path.display()));
         }
     };
     match value::decode::<IdentityFile>("identity", FILE_NAME.as_bytes(), bytes) {
         Ok(identity_file) => Ok(Some(identity_file)),
         // Not returned as a storage error, because the store itself may be intact.
         Err(error) => bail!(
-            "{} holds this node's identity and cannot be used ({error}); if the store beside it is intact, remove the file, and \
-             it is written again",
+            "the identity file {} is unusable ({error}); if the store next to it is intact, remove the file and it will be recreated",
             path.display()
         ),
     }
@@ -130,7 +132,7 @@ fn write(data_dir: &Path, identity_file: &IdentityFile) -> anyhow::Result<()> {
         fs::rename(&temp_path, &path)?;
         File::open(data_dir)?.sync_all()
     };
-    write().with_context(|| format!("cannot write {}", path.display()))
+    write().with_context(|| format!("failed to write {}", path.display()))
 }
 
 #[cfg(test)]
@@ -148,7 +150,7 @@ mod tests {
             cluster_id: "c".to_owned(),
             is_replaceable: true,
         };
-        // A crash may have left an unfinished file.
+        // A crash may have left a partial temporary file.
         fs::write(dir.path().join(TEMP_FILE_NAME), "torn").unwrap();
         write(dir.path(), &identity_file).unwrap();
         assert_eq!(read(dir.path()).unwrap(), Some(identity_file));

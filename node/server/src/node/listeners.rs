@@ -1,5 +1,5 @@
-//! The node's listeners. They are bound before any other work, answer from the start, and serve once the node
-//! belongs to a cluster.
+//! The node's listeners. They are bound before any other work and respond from the start, but serve
+//! only once the node belongs to a cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,35 +36,36 @@ use crate::edge::admin::AdminService;
 use crate::edge::grpc::MessagingService;
 use crate::edge::{client_port, health, media, web_port, websocket};
 
-/// Largest request of an administrator. Such requests hold a few names.
+/// Maximum size of an admin request. These requests contain only a few names.
 const REQUEST_BYTES_MAX: usize = 16 * 1024;
 
-/// The same for the standard services, whose requests hold one name. One connection may have many such calls open.
+/// Maximum request size for the standard services, whose requests contain one name. A connection
+/// may have many such calls open.
 const NAME_BYTES_MAX: usize = 1024;
 
-/// The name of server reflection.
+/// Name of the server reflection service.
 const REFLECTION_SERVICE: &str = "grpc.reflection.v1.ServerReflection";
 
-/// The protocol's name within TLS (XEP-0368).
+/// ALPN protocol name for XMPP (XEP-0368).
 const XMPP_ALPN: &str = "xmpp-client";
 
 /// Interval between readiness checks for the standard health service.
 const READINESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time limit for connections to end when the node stops.
+/// Time allowed for connections to close at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The bound ports.
 pub(crate) struct Ports {
     client: Listener,
-    /// A loopback port with the services of `client`, if `client` may require a PROXY protocol
-    /// header. The canary sends none.
+    /// A loopback port with the same services as `client`. Present if `client` may require a PROXY
+    /// protocol header, which the canary does not send.
     canary: Option<Listener>,
-    /// The address at which the canary connects.
+    /// The address that the canary connects to.
     pub(crate) local_client: SocketAddr,
     web: Listener,
     xmpp: Listener,
-    /// Only with a certificate, or behind a proxy that terminates TLS.
+    /// Present only with a certificate, or behind a proxy that terminates TLS.
     xmpps: Option<Listener>,
     peer: Listener,
     http: health::HealthPort,
@@ -75,11 +76,11 @@ impl Ports {
     /// Binds all ports or none.
     ///
     /// # Errors
-    /// Names the port that is in use, and the setting that changes it.
+    /// Fails if a port is in use. The error names the port and its setting.
     pub(crate) fn bind(config: &Config, fd_budget: &FdBudget) -> anyhow::Result<Self> {
         let listen = &config.listen;
         let client = bind("client", listen.client, fd_budget.clients)?;
-        // Clients of all protocols share the files that there are for clients.
+        // All client protocols share one file descriptor budget.
         let (proxy, trusted) = (&config.proxy, config.proxy.trusted_networks()?);
         let bind_shared = |port, address, forwarding| {
             let listener = client.bind_another(address);
@@ -125,7 +126,7 @@ fn bind(
 }
 
 fn bind_error_message(port: &str, address: SocketAddr) -> String {
-    format!("cannot listen on {address} (listen.{port}); is another process there?")
+    format!("cannot listen on {address} (listen.{port}); is another process using the port?")
 }
 
 /// The listeners' tasks.
@@ -136,8 +137,9 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    /// Starts to answer on all ports. Until the node serves, clients and other nodes are told that it is not ready;
-    /// only introductions are answered. Clients are encrypted if there is a certificate for them.
+    /// Starts accepting connections on all ports. Until the node serves, only introductions are
+    /// handled, and all other requests fail as not ready. Client connections use TLS if
+    /// `certificate` is given.
     pub(crate) async fn start(
         ports: Ports,
         bootstrap: &Arc<Bootstrap>,
@@ -211,7 +213,7 @@ impl Listeners {
         }
     }
 
-    /// Starts to serve other nodes and clients.
+    /// Starts serving peers and clients.
     pub(crate) fn serve(&self, core: &Core, bucket: Option<Bucket>) {
         self.peers.serve(Arc::clone(&core.service) as Arc<_>);
         let media = Media::new(Arc::clone(&core.sessions.limiter), bucket);
@@ -219,7 +221,8 @@ impl Listeners {
         self.clients.context.health.set_joined();
     }
 
-    /// Waits until the listeners have ended, but at most [`CLOSE_WITHIN`]: another node may keep its stream open.
+    /// Waits for the listeners to stop, for at most [`CLOSE_TIMEOUT`], because a peer may keep its
+    /// stream open.
     pub(crate) async fn wait_closed(mut self) {
         let all_closed = async { while self.tasks.join_next().await.is_some() {} };
         drop(tokio::time::timeout(CLOSE_TIMEOUT, all_closed).await);
@@ -248,7 +251,7 @@ fn admin_routes(clients: &Arc<ServiceHandle>, health: HealthServer<impl Health>)
     with_standard_services(Routes::new(admin), &names, health)
 }
 
-/// Adds the health service, and server reflection that lists the services with these names.
+/// Adds the health service, and server reflection for the services in `names`.
 fn with_standard_services(
     routes: Routes,
     names: &[&str],
@@ -269,7 +272,7 @@ fn with_standard_services(
         )
     };
     let health = health.max_decoding_message_size(NAME_BYTES_MAX);
-    let invariant = "the descriptors were compiled with this program";
+    let invariant = "the descriptors are compiled into the binary";
     routes
         .add_service(InterceptedService::new(health, mark_request_received))
         .add_service(InterceptedService::new(
@@ -290,28 +293,29 @@ fn with_standard_services(
         .prepare()
 }
 
-/// A call to a standard service counts as a valid request of its connection. The other services decide themselves which
-/// requests are valid.
+/// Counts a call to a standard service as a valid request on its connection. The other services
+/// decide for themselves which requests are valid.
 fn mark_request_received(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
     Connection::from_extensions(request.extensions()).record_request();
     Ok(request)
 }
 
-/// Reports the node's readiness to the standard health service, at once when the node begins to stop.
+/// Reports the node's readiness to the standard health service. The start of a shutdown is reported
+/// immediately.
 async fn follow_readiness(reporter: &HealthReporter, services: &ServiceHandle) {
     let mut reported = None;
     loop {
-        // Each report goes to all watching clients, even if nothing has changed.
+        // Every report is sent to all watching clients, even if nothing has changed.
         let ready = services.readiness().is_ok();
         if reported.replace(ready) != Some(ready) {
             report_readiness(reporter, ready).await;
         }
-        // A change of phase, such as the start of a drain, ends the wait early.
+        // A phase change, such as the start of a drain, ends the wait early.
         let _ = tokio::time::timeout(READINESS_INTERVAL, services.context.health.changed()).await;
     }
 }
 
-/// Reports for the node as a whole, whose name is empty, and for each service that clients know.
+/// Sets the status of the whole node (the empty service name) and of each public service.
 async fn report_readiness(reporter: &HealthReporter, ready: bool) {
     let status = if ready {
         ServingStatus::Serving

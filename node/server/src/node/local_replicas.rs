@@ -1,4 +1,4 @@
-//! The rows of this node's replicas. Each row has the replica's state: active, failed, lost or retired.
+//! The rows that record the state of each local replica: active, failed, lost or retired.
 
 use roost_base::types::{ReplicaId, ShardId};
 use roost_proto::storage::{LocalReplica, ReplicaState};
@@ -6,25 +6,25 @@ use roost_state::storage;
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, Column, Store, keys, value};
 
-/// All replicas on this node's disk, in any state.
+/// Returns all replicas on this node's disk, in any state.
 ///
 /// # Errors
-/// Errors of the store.
+/// Fails if the store fails.
 pub(crate) fn all(store: &dyn Store) -> Result<Vec<LocalReplica>, storage::Error> {
     let rows = store.scan(Column::Node, keys::replicas());
     rows.map(|row| {
         let (key, bytes) = row?;
-        value::decode("a replica of this node", &key, bytes)
+        value::decode("local replica", &key, bytes)
     })
     .collect()
 }
 
-/// The row of a replica that serves or will serve.
+/// Returns the row for a replica that is serving or will serve.
 pub(crate) fn active(shard: u32, replica: u64) -> LocalReplica {
     with_state(shard, replica, ReplicaState::Active)
 }
 
-/// The row of a replica that was lost with its store.
+/// Returns the row for a replica that was lost with its store.
 pub(crate) fn lost(shard: u32, replica: u64) -> LocalReplica {
     LocalReplica {
         reason: "lost with its store".to_owned(),
@@ -32,7 +32,7 @@ pub(crate) fn lost(shard: u32, replica: u64) -> LocalReplica {
     }
 }
 
-/// Whether the replica failed or was lost, and waits to be replaced.
+/// Whether the replica has failed or was lost, and is awaiting replacement.
 pub(crate) fn needs_replacement(local: &LocalReplica) -> bool {
     matches!(local.state(), ReplicaState::Failed | ReplicaState::Lost)
 }
@@ -40,7 +40,7 @@ pub(crate) fn needs_replacement(local: &LocalReplica) -> bool {
 /// Writes rows durably.
 ///
 /// # Errors
-/// Errors of the store.
+/// Fails if the store fails.
 pub(crate) fn write(store: &dyn Store, rows: &[LocalReplica]) -> Result<(), storage::Error> {
     let mut batch = Batch::default();
     for row in rows {
@@ -50,10 +50,10 @@ pub(crate) fn write(store: &dyn Store, rows: &[LocalReplica]) -> Result<(), stor
     store.sync()
 }
 
-/// Marks a replica durably as failed, so that no restart opens it again.
+/// Durably marks a replica as failed, so that it is not reopened after a restart.
 ///
 /// # Errors
-/// Errors of the store.
+/// Fails if the store fails.
 pub(crate) fn mark_failed(
     store: &dyn Store,
     shard: ShardId,
@@ -67,10 +67,11 @@ pub(crate) fn mark_failed(
     write(store, &[failed])
 }
 
-/// Deletes the data of a replica that was replaced or moved away. Only its row stays, marked as retired.
+/// Deletes the data of a replica that was replaced or moved away. Only its row remains, marked as
+/// retired.
 ///
 /// # Errors
-/// Errors of the store.
+/// Fails if the store fails.
 pub(crate) fn retire(store: &dyn Store, row: &mut LocalReplica) -> Result<(), storage::Error> {
     let id = ReplicaId(row.replica);
     let mut batch = Batch::default();

@@ -1,5 +1,5 @@
-//! Starts a node in the order in which its parts depend on each other, and stops it in reverse order: [`run`] configures the
-//! process, opens the store, joins the cluster, serves and drains.
+//! Starts a node's components in dependency order and stops them in reverse order. [`run`]
+//! configures the process, opens the store, joins the cluster, serves and drains.
 
 mod admin_token;
 mod bootstrap;
@@ -55,36 +55,39 @@ pub use self::reload::ConfigLoader;
 pub use self::restore::{RestoreSummary, restore};
 use crate::canary::Canary;
 
-/// A file beside the admin token. It lists where administrators reach the nodes on this host, one address per line.
+/// Name of the file, next to the admin token, that lists the admin addresses of the nodes on this
+/// host, one per line.
 pub const ADMIN_SERVERS_FILE: &str = "admin.servers";
 
-/// The file beside the admin token that has the cluster's secret.
+/// Name of the file, next to the admin token, that holds the cluster secret.
 pub const SECRET_FILE: &str = "cluster.secret";
 
-/// How a node ended.
+/// The reason a node exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitReason {
-    /// The node was told to stop.
+    /// Shutdown was requested.
     Stopped,
-    /// The node had to stop, because its disk failed or its data must not be served. The log gives the reason.
+    /// The disk failed, or the node's data must not be served. See the log for details.
     Failed,
 }
 
-/// Runs a node until it is told to stop (SIGTERM, Ctrl-C, or a closed standard input where configured). On SIGHUP it calls `load` for
-/// new settings. `version` is the version of the binary, which `roost status` shows.
+/// Runs a node until shutdown is requested (SIGTERM, Ctrl-C or, if configured, EOF on standard
+/// input). Calls `load` on SIGHUP to reload the settings. `version` is the binary's version, as
+/// shown by `roost status`.
 ///
 /// # Errors
-/// The reason why the node cannot start: a port in use, data of another cluster or format, a damaged disk.
+/// Fails if the node cannot start: a port is in use, or the data belongs to another cluster, has
+/// another format or is corrupt.
 pub async fn run(config: Config, version: &str, load: ConfigLoader) -> anyhow::Result<ExitReason> {
-    // The files hold messages. They are private also in a directory that others may read.
+    // The files contain messages, so they must be private even in a world-readable directory.
     umask(Mode::from_raw_mode(0o077));
-    let hangups = signal(SignalKind::hangup()).context("cannot wait for signals")?;
+    let hangups = signal(SignalKind::hangup()).context("failed to install a signal handler")?;
     let (metrics, filter) = configure(&config)?;
     let descriptors = FdBudget::allocate(config.session.sessions_max);
     let ports = Ports::bind(&config, &descriptors)?;
     let drain_delay = Duration::from_millis(config.drain_after_ms);
-    let stop =
-        shutdown::listen(config.exit_with_stdin, drain_delay).context("cannot wait for signals")?;
+    let stop = shutdown::listen(config.exit_with_stdin, drain_delay)
+        .context("failed to install a signal handler")?;
 
     let Resources {
         certificate,
@@ -96,7 +99,7 @@ pub async fn run(config: Config, version: &str, load: ConfigLoader) -> anyhow::R
     let (store, identity_file) = rebuild::open(&config, descriptors.store)?;
     let admin_servers = config.data_dir.join(ADMIN_SERVERS_FILE);
     std::fs::write(&admin_servers, format!("{}\n", config.listen.admin))
-        .with_context(|| format!("cannot write {}", admin_servers.display()))?;
+        .with_context(|| format!("failed to write {}", admin_servers.display()))?;
     let mark_if_corrupt = |error: &anyhow::Error| {
         rebuild::mark_if_corrupt(&config, error);
     };
@@ -111,7 +114,7 @@ pub async fn run(config: Config, version: &str, load: ConfigLoader) -> anyhow::R
     let context = &bootstrap.context;
     context.spawn(housekeeping::run(Arc::clone(context), metrics));
     context.spawn(reload::run(Arc::clone(context), hangups, load, filter));
-    tracing::info!(node = %context.node_id, name = config.name, "the node starts");
+    tracing::info!(node = %context.node_id, name = config.name, "node starting");
 
     let local_client = ports.local_client;
     let listeners = Listeners::start(ports, &bootstrap, certificate.as_ref()).await;
@@ -139,7 +142,7 @@ pub async fn run(config: Config, version: &str, load: ConfigLoader) -> anyhow::R
     Ok(drain(context, node, listeners).await)
 }
 
-/// Starts the workers that send PINs to phones, wake devices and call webhooks.
+/// Spawns the workers that send SMS PINs, push notifications and webhooks.
 fn spawn_job_workers(node: &Core, provider: Option<sms::Provider>, services: push::PushClients) {
     let (context, router) = (&node.router.context, || Arc::clone(&node.router));
     let mut jobs = node.router.replicas.external_jobs().into_iter();
@@ -158,15 +161,16 @@ fn spawn_job_workers(node: &Core, provider: Option<sms::Provider>, services: pus
     }
 }
 
-/// Ends the node: first its leaderships and sessions, then its tasks and listeners. After a failed sync it ends at once,
-/// because this process must not answer any more.
+/// Shuts the node down: first its leaderships and sessions, then its tasks and listeners. After a
+/// failed sync it exits immediately, because the process must not send any more responses.
 async fn drain(context: &NodeContext, node: Option<Core>, listeners: Listeners) -> ExitReason {
     let has_failed = || context.store_failed.is_cancelled();
     if let Some(node) = node
         && !has_failed()
     {
         context.health.set_stopping();
-        // Load balancers learn of it now, and still send clients here.
+        // Keep serving while load balancers notice the shutdown, since they still route clients
+        // here.
         let drain_delay = Duration::from_millis(context.config.drain_after_ms);
         let failure = context.store_failed.cancelled();
         if tokio::time::timeout(drain_delay, failure).await.is_err() {
@@ -184,7 +188,7 @@ async fn drain(context: &NodeContext, node: Option<Core>, listeners: Listeners) 
     }
 }
 
-/// Prepares the process: its log and its metrics. Warns of settings that are not safe.
+/// Initializes logging and metrics, and warns about unsafe settings.
 fn configure(config: &Config) -> anyhow::Result<(Exposition, telemetry::Filter)> {
     check_cpu_features()?;
     let filter = telemetry::init(&config.log)?;
@@ -196,43 +200,43 @@ fn configure(config: &Config) -> anyhow::Result<(Exposition, telemetry::Filter)>
     if let Some(failpoint) = failpoints::chosen() {
         tracing::error!(
             name = failpoint.name(),
-            "this node breaks one of its guarantees on purpose, for a test"
+            "failpoint enabled for a test: this node deliberately violates one of its guarantees"
         );
     }
     Ok((metrics, filter))
 }
 
-/// Checks that the processor has the instructions that RocksDB's checksums are compiled to. A virtual machine with a
-/// generic processor model may lack them; the process would then die in its first write.
+/// Checks that the CPU supports the instructions used by RocksDB's checksums. A virtual machine
+/// with a generic CPU model may lack them, and the process would crash on its first write.
 pub fn check_cpu_features() -> anyhow::Result<()> {
     #[cfg(target_arch = "x86_64")]
     anyhow::ensure!(
         is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq"),
-        "this processor lacks SSE 4.2 or PCLMULQDQ; for a virtual machine, select the host's processor model"
+        "this CPU lacks SSE 4.2 or PCLMULQDQ; in a virtual machine, select the host CPU model"
     );
     Ok(())
 }
 
-/// Binds all ports as [`run`] does, and releases them again.
+/// Binds all ports as [`run`] does, then releases them.
 pub fn check_ports(config: &Config) -> anyhow::Result<()> {
     let descriptors = FdBudget::allocate(config.session.sessions_max);
     Ports::bind(config, &descriptors).map(drop)
 }
 
-/// Makes the data directory, or closes an existing one to other users.
+/// Creates the data directory, or restricts an existing one to its owner.
 fn create_data_dir(path: &Path) -> anyhow::Result<()> {
     use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .with_context(|| format!("cannot make the data directory {}", path.display()))?;
-    // Fails if the directory belongs to another user, as volumes of Kubernetes do.
+        .with_context(|| format!("failed to create the data directory {}", path.display()))?;
+    // Fails if another user owns the directory, as is the case for Kubernetes volumes.
     let _ = std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700));
     Ok(())
 }
 
-/// Builds what all parts of the node share, and reads the cluster's data, from a store that is open.
+/// Builds the node's shared context and loads the cluster metadata from an open store.
 fn open(
     config: &Config,
     version: &str,
@@ -248,7 +252,7 @@ fn open(
         ..node_record(config, identity.id)
     };
     let blobs = blobs(config);
-    blobs.recover().context("cannot read the files of users")?;
+    blobs.recover().context("failed to read the media files")?;
     let store_failed = CancellationToken::new();
     let context = NodeContext {
         node_id: NodeId::parse(&record.id)?,
@@ -271,7 +275,7 @@ fn open(
     Bootstrap::load(Arc::new(context), identity_file)
 }
 
-/// What the node with this id tells the others of itself.
+/// Returns the record that this node advertises to its peers.
 fn node_record(config: &Config, id: String) -> NodeRecord {
     versions::with_feature_levels(NodeRecord {
         id,
@@ -290,15 +294,16 @@ fn blobs(config: &Config) -> Blobs {
 
 fn start_syncer(store: Arc<dyn Store>, failed: CancellationToken) -> anyhow::Result<Arc<Syncer>> {
     let syncer = Syncer::start(store, move |error| {
-        tracing::error!(%error, "a sync failed; the node ends");
+        tracing::error!(%error, "a sync failed; shutting down");
         failed.cancel();
     });
     Ok(Arc::new(
-        syncer.context("cannot start the syncer's thread")?,
+        syncer.context("failed to start the syncer thread")?,
     ))
 }
 
-/// Waits until the node belongs to a cluster, then builds its core on this machine's disk, network and clock.
+/// Waits until the node belongs to a cluster, then builds its core on the real disk, network and
+/// clock.
 async fn join(bootstrap: &Arc<Bootstrap>) -> anyhow::Result<Core> {
     let context = &bootstrap.context;
     let plan = bootstrap.wait_for_cluster().await?;
@@ -320,7 +325,7 @@ async fn run_peer_discovery(
     unreachable: watch::Receiver<BTreeSet<NodeId>>,
 ) {
     if let Err(error) = bootstrap.discover_peers(unreachable).await {
-        tracing::error!(%error, "the node ends");
+        tracing::error!(%error, "peer discovery failed; shutting down");
         rebuild::mark_if_corrupt(&bootstrap.context.config, &error);
         bootstrap.context.store_failed.cancel();
     }

@@ -13,7 +13,7 @@ use roost_messaging::{push, sms};
 
 use super::restore;
 
-/// The certificate, keys and external services that the config names.
+/// The certificate, keys and external services that the config refers to.
 pub struct Resources {
     pub certificate: Option<Arc<Certificate>>,
     pub(super) sms_provider: Option<sms::Provider>,
@@ -24,7 +24,7 @@ pub struct Resources {
 /// Runs the startup checks.
 ///
 /// # Errors
-/// The first reason why a node cannot start with this config.
+/// Returns the first problem that prevents a node from starting with this config.
 pub async fn preflight(config: &Config) -> anyhow::Result<Resources> {
     restore::check_no_incomplete_restore(&config.data_dir)?;
     Ok(Resources {
@@ -35,7 +35,7 @@ pub async fn preflight(config: &Config) -> anyhow::Result<Resources> {
     })
 }
 
-/// The certificate for clients, if there is one.
+/// Loads the certificate for the client ports, if one is configured.
 async fn load_certificate(config: &Config) -> anyhow::Result<Option<Arc<Certificate>>> {
     let tls = &config.tls;
     if tls.certificate.as_os_str().is_empty() {

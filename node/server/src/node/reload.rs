@@ -1,4 +1,4 @@
-//! Reads the settings again on SIGHUP.
+//! Reloads the settings on SIGHUP.
 
 use std::sync::Arc;
 
@@ -8,10 +8,11 @@ use roost_base::{config, metrics};
 use roost_cluster::context::NodeContext;
 use tokio::signal::unix::Signal;
 
-/// Reads the settings from where they were read at the start. Takes the current settings. Blocks.
+/// Reloads the settings from their original source, given the current settings. Blocks.
 pub type ConfigLoader = Arc<dyn Fn(&Config) -> Result<Config, config::Error> + Send + Sync>;
 
-/// Runs until the node shuts down. What was rejected, or waits for a restart, is a warning of the node until the next signal.
+/// Runs until shutdown. Rejected settings, and those that need a restart, are reported as a node
+/// warning until the next signal.
 pub(super) async fn run(
     context: Arc<NodeContext>,
     mut hangups: Signal,
@@ -22,11 +23,11 @@ pub(super) async fn run(
         let warning = match reload(&context, Arc::clone(&load), &filter).await {
             Ok(needs_restart) if needs_restart.is_empty() => None,
             Ok(needs_restart) => Some(format!(
-                "these settings change only with a restart: {}",
+                "these settings take effect only with a restart: {}",
                 needs_restart.join(", ")
             )),
             Err(error) => Some(format!(
-                "the new settings are rejected, and all stay as they were: {error}"
+                "the new settings were rejected, so all settings are unchanged: {error}"
             )),
         };
         if let Some(warning) = &warning {
@@ -36,7 +37,7 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the settings that need a restart.
+/// Applies the new settings and returns those that need a restart.
 async fn reload(
     context: &NodeContext,
     load: ConfigLoader,
@@ -53,14 +54,11 @@ async fn reload(
     filter.set(&reloaded.config.log)?;
     metrics::export_limits(&reloaded.config);
     context.reloaded.send_replace(Arc::new(reloaded.config));
-    tracing::info!(
-        changed = reloaded.changed.join(", "),
-        "the settings are read again"
-    );
+    tracing::info!(changed = reloaded.changed.join(", "), "settings reloaded");
     Ok(reloaded.pending_restart)
 }
 
-/// The parser quotes the line that it does not understand, which may hold a token.
+/// Hides the parser's message, because it quotes the offending line, which may contain a token.
 fn redact_parse_error(error: config::Error) -> anyhow::Error {
     match error {
         config::Error::File { path, .. } => anyhow::anyhow!(

@@ -1,7 +1,9 @@
-//! Writes an empty data directory from a backup, as the only node of a new cluster. Other nodes join it as always.
+//! Restores a backup into an empty data directory, as the only node of a new cluster. Other nodes
+//! then join as usual.
 //!
-//! The cluster has a new id and a new admin token, so the nodes of the old one are strangers to it. It has the same secret, by which rows
-//! are found. Its meta shard begins empty, as in every new cluster.
+//! The cluster gets a new id and a new admin token, so it rejects the nodes of the old cluster. It
+//! keeps the old secret, which is needed to look up rows. Its meta shard starts empty, as in any
+//! new cluster.
 
 use std::fs::{self, File};
 use std::io;
@@ -37,13 +39,13 @@ use super::{admin_token, identity, local_replicas, rebuild};
 use crate::backup::Backup;
 use crate::backup::replay::Replay;
 
-/// This file is in the data directory until the restoration is complete.
+/// Marker file that stays in the data directory until the restore is complete.
 const IN_PROGRESS_MARKER: &str = "restoring";
 
-/// Files that the store may keep open.
+/// Maximum number of files that the store keeps open.
 const OPEN_FILES_MAX: usize = 512;
 
-/// Files of users that are written at the same time.
+/// Number of media files written concurrently.
 const FILE_CONCURRENCY: usize = 4;
 
 /// Maximum number of restores that a cluster reports to its clients.
@@ -54,29 +56,29 @@ const RESTORES_MAX: usize = 16;
 pub struct RestoreSummary {
     /// The id of the new cluster.
     pub cluster_id: String,
-    /// Accounts of all shards.
+    /// Number of accounts across all shards.
     pub accounts: u64,
-    /// Entries in all queues.
+    /// Number of entries across all queues.
     pub entries: u64,
 }
 
-/// Rejects a data directory whose restoration has ended early.
+/// Rejects a data directory whose restore was interrupted.
 pub(super) fn check_no_incomplete_restore(data_dir: &Path) -> Result<()> {
     ensure!(
         !data_dir.join(IN_PROGRESS_MARKER).exists(),
-        "{} holds an unfinished restoration: empty it, and run `roost restore` again",
+        "{} contains an incomplete restore: empty it and run `roost restore` again",
         data_dir.display()
     );
     Ok(())
 }
 
-/// Restores a backup into the data directory of these settings, and replays later changes. With
-/// `may_lack_files`, files of users that are damaged or missing are left out.
+/// Restores a backup into the configured data directory and replays later changes. With
+/// `allow_missing_files`, corrupt or missing media files are skipped.
 ///
 /// # Errors
-/// Before anything is written: the directory is not empty, the backup does not fit this program or these settings, or it is damaged.
-/// Afterwards: errors of the disk, the bucket and the repository. No node starts with the directory
-/// then.
+/// Fails without writing anything if the directory is not empty, or if the backup is corrupt or
+/// incompatible with this version or these settings. Fails later on disk, bucket or repository
+/// errors, after which no node can start from the directory.
 pub async fn restore(
     config: &Config,
     backup: &mut Backup<'_>,
@@ -87,23 +89,23 @@ pub async fn restore(
     let problems = backup.verify().await;
     let files = problems.files.len();
     if let Some(first) = problems.states.into_iter().next() {
-        return Err(first.context("nothing is restored; choose an older backup with --backup"));
+        return Err(first.context("nothing was restored; choose an older backup with --backup"));
     }
     if let (Some(first), false) = (problems.files.into_iter().next(), allow_missing_files) {
         return Err(first.context(format!(
-            "nothing is restored, because {files} files of users are lost; see --without-lost-files"
+            "nothing was restored, because {files} media files are lost; see --without-lost-files"
         )));
     }
     let result = write_data_dir(config, backup, replay, bucket).await;
     result.with_context(|| {
         let directory = config.data_dir.display();
         format!(
-            "the restore into {directory} is incomplete; fix the cause, empty it, and restore again"
+            "the restore into {directory} is incomplete; fix the cause, empty the directory and restore again"
         )
     })
 }
 
-/// Writes the data directory from a backup that has been verified.
+/// Writes the data directory from a verified backup.
 async fn write_data_dir(
     config: &Config,
     backup: &Backup<'_>,
@@ -121,7 +123,7 @@ async fn write_data_dir(
     rustix::process::umask(Mode::from_raw_mode(0o077));
     super::create_data_dir(directory)?;
     File::create_new(directory.join(IN_PROGRESS_MARKER))
-        .context("cannot write the data directory")?;
+        .context("failed to write to the data directory")?;
     File::open(directory)?.sync_all()?;
     let (store, _) = rebuild::open(config, OPEN_FILES_MAX)?;
     let token = AdminToken::from_random(rand::random());
@@ -149,13 +151,14 @@ async fn write_data_dir(
     Ok(summary)
 }
 
-/// Checks that the backup fits this node. Returns the bucket for files, if there is one.
+/// Checks that the backup can be restored on this node. Returns the media bucket, if one is
+/// configured.
 fn check_compatible(config: &Config, backup: &Backup<'_>) -> Result<Option<Bucket>> {
     super::check_cpu_features()?;
     let (contents, directory) = (&backup.manifest, config.data_dir.display());
     ensure!(
-        is_empty(&config.data_dir).with_context(|| format!("cannot read {directory}"))?,
-        "{directory} is not empty; a backup is only restored into a new data directory"
+        is_empty(&config.data_dir).with_context(|| format!("failed to read {directory}"))?,
+        "{directory} is not empty; a backup can only be restored into a new data directory"
     );
     let (min, max) = (versions::FEATURE_LEVEL_MIN, versions::feature_level());
     versions::check_active_level(contents.active_level, min, max).map_err(anyhow::Error::msg)?;
@@ -167,12 +170,12 @@ fn check_compatible(config: &Config, backup: &Backup<'_>) -> Result<Option<Bucke
     let bucket = Bucket::open(&config.media).context("cannot use media.bucket")?;
     ensure!(
         bucket.is_some() || !contents.files.iter().any(|file| file.is_in_bucket),
-        "the cluster of this backup had files in a bucket: set media.bucket"
+        "the backed-up cluster stored files in a bucket: set media.bucket"
     );
     Ok(bucket)
 }
 
-/// Whether a directory is missing, or as a new file system has it.
+/// Whether a directory is missing or contains at most `lost+found`.
 fn is_empty(directory: &Path) -> io::Result<bool> {
     match fs::read_dir(directory) {
         Ok(mut entries) => Ok(entries.all(|it| it.is_ok_and(|it| it.file_name() == "lost+found"))),
@@ -181,10 +184,11 @@ fn is_empty(directory: &Path) -> io::Result<bool> {
     }
 }
 
-/// Returns the restores of the new cluster, oldest first.
+/// Returns the new cluster's restore history, oldest first.
 fn restore_history(config: &Config, contents: &BackupManifest, id: u64) -> Vec<RestoreInfo> {
     let now_ms = system_wall_clock()();
-    // A time in the future is from a wrong clock. Clients then resend all that they still can.
+    // A backup time in the future comes from a wrong clock. In that case, have clients resend
+    // everything that they still can.
     let backup_ms = match contents.time_ms {
         time_ms if time_ms <= now_ms => time_ms,
         _ => now_ms.saturating_sub(config.queue.dedup_window_ms),
@@ -223,7 +227,9 @@ fn new_plan(
 fn replica_of(plan: &Plan, shard: ShardId) -> Result<ReplicaId> {
     let placed = plan.placement.iter().find(|placed| placed.shard == shard.0);
     let first = placed.and_then(|placed| placed.replicas.first());
-    Ok(ReplicaId(first.context("the plan lacks a shard")?.replica))
+    Ok(ReplicaId(
+        first.context("a shard is missing from the plan")?.replica,
+    ))
 }
 
 /// The state of a restored shard, before any node has opened it.
@@ -259,7 +265,7 @@ impl RestoredShard {
         let (view, (term, index)) = import.finish(node, &machine, leap)?;
         ensure!(
             reader(&view).applied()?.skipped_numbers <= SKIPPED_MAX,
-            "this cluster has been restored too often: its sequence numbers are exhausted"
+            "this cluster has been restored too many times: its sequence numbers are exhausted"
         );
         let position = |cluster: &str, term| Position {
             cluster: cluster.to_owned(),
@@ -275,8 +281,8 @@ impl RestoredShard {
         })
     }
 
-    /// Deletes the rows of files that the backup lacks, and replays later changes. This happens
-    /// before the node runs, so that a removed device never gets in again.
+    /// Deletes the rows of files that are missing from the backup, and replays later changes. This
+    /// happens before the node runs, so that a removed device can never log in again.
     fn catch_up(
         &self,
         config: &Config,
@@ -299,7 +305,7 @@ impl RestoredShard {
         let apply = |command| self.apply(config, command);
         let applied = replay.run(&reader(&self.view), &self.end, &self.machine.secret, apply)?;
         // The new cluster may be lost before its first backup, and the old logs may be gone by
-        // then. Blocks are left out, because they name a phone number.
+        // then. Blocks are omitted because they contain a phone number.
         let log = AuditLog::new(&config.data_dir);
         for line in applied
             .into_iter()
@@ -309,7 +315,7 @@ impl RestoredShard {
                 replayed_at: Some(self.start.clone()),
                 ..line
             };
-            log.append(&line).context("cannot write admin.log")?;
+            log.append(&line).context("failed to write admin.log")?;
         }
         let totals = reader(&self.view).applied()?;
         summary.accounts += totals.accounts;
@@ -317,7 +323,7 @@ impl RestoredShard {
         Ok(())
     }
 
-    /// Applies a command at the time of the backup. False if it is rejected.
+    /// Applies a command with the backup's timestamp. Returns false if it is rejected.
     fn apply(&self, config: &Config, command: Command) -> Result<bool> {
         let totals = reader(&self.view).applied()?;
         let batch = storage::Batch {
@@ -339,7 +345,7 @@ impl RestoredShard {
     }
 }
 
-/// Writes each file where its row says: to the disk, or to the new cluster's part of the bucket.
+/// Writes each file to the location in its row: the disk, or the new cluster's part of the bucket.
 async fn restore_files(
     backup: &Backup<'_>,
     blobs: Arc<Blobs>,
@@ -364,9 +370,9 @@ async fn restore_file(
     blobs: &Arc<Blobs>,
     bucket: Option<&Bucket>,
 ) -> Result<()> {
-    const BUCKET_ERROR: &str = "media.bucket takes no files";
+    const BUCKET_ERROR: &str = "failed to write a file to media.bucket";
     let (shard, size) = (ShardId(file.shard), file.size);
-    let id = BlobId::parse(&file.id).context("the backup names an invalid file")?;
+    let id = BlobId::parse(&file.id).context("the backup contains an invalid file id")?;
     let mut blocks = backup.open_file(file).await?;
     if let Some(bucket) = bucket {
         let mut writer = bucket.write((shard, id));
@@ -385,7 +391,7 @@ async fn restore_file(
     let digest = tokio::task::spawn_blocking(move || blobs.seal(shard, id, size)).await??;
     ensure!(
         digest == file.digest,
-        "a file has changed on its way to the disk"
+        "a file has changed while being written to disk"
     );
     Ok(())
 }

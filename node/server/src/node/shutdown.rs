@@ -1,7 +1,7 @@
-//! Receives the order to stop, and ends a process whose stop hangs.
+//! Listens for shutdown requests, and forces an exit if shutdown hangs.
 //!
-//! One separate thread does both and never waits for the disk. A disk that hangs can block every thread of the runtime,
-//! the closing of replicas and store, and even the node's start.
+//! A dedicated thread does both and never waits for the disk. A hung disk can block every runtime
+//! thread, the closing of the replicas and the store, and even startup.
 
 use std::time::Duration;
 use std::{io, thread};
@@ -9,19 +9,21 @@ use std::{io, thread};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// Time limit for a stopping node to redirect its sessions and to transfer its leaderships. Clients that are left connect again
-/// by themselves. The service files in `deploy/` kill the process later, after 30 s.
+/// Time allowed for a stopping node to redirect its sessions and transfer its leaderships. Any
+/// remaining clients reconnect on their own. The service files in `deploy/` kill the process later,
+/// after 30 s.
 pub(super) const DRAIN_MAX: Duration = Duration::from_secs(10);
-/// Time limit, after [`DRAIN_MAX`], for closing replicas, listeners and store.
+/// Time allowed, after [`DRAIN_MAX`], for closing the replicas, listeners and store.
 const CLOSE_MAX: Duration = Duration::from_secs(5);
-/// The exit code for an internal error, as on the command line.
+/// Exit code for an internal error, the same as the CLI's.
 const EXIT_CODE: i32 = 2;
 
-/// Returns a token that is cancelled when the process is told to stop: by SIGTERM, Ctrl-C, or a closed standard input
-/// if configured. The process then serves its clients for as long as `serves_on`, and has [`DRAIN_MAX`] plus [`CLOSE_MAX`] to end.
+/// Returns a token that is cancelled when shutdown is requested by SIGTERM, Ctrl-C or, if
+/// configured, EOF on standard input. The process then keeps serving clients for `drain_delay`, and
+/// has a further [`DRAIN_MAX`] plus [`CLOSE_MAX`] to exit.
 ///
 /// # Errors
-/// If no thread can be started, or signals cannot be received.
+/// Fails if the thread cannot be spawned or the signal handler cannot be installed.
 pub(super) fn listen(
     exit_with_stdin: bool,
     drain_delay: Duration,
@@ -52,7 +54,8 @@ pub(super) fn listen(
     })?;
     if exit_with_stdin {
         let requested = stop.clone();
-        // Standard input has its own thread, because a read cannot be cancelled and must not delay the runtime's end.
+        // Standard input gets its own thread, because a read cannot be cancelled and must not delay
+        // the runtime's shutdown.
         thread::spawn(move || {
             let _ = io::copy(&mut io::stdin(), &mut io::sink());
             requested.cancel();
@@ -61,12 +64,12 @@ pub(super) fn listen(
     Ok(stop)
 }
 
-/// Ends the process. Nothing acknowledged is lost, because requests that still wait for a sync have not been answered.
+/// Exits the process. No acknowledged data is lost, because requests that are still waiting for a
+/// sync have not received a response.
 fn force_exit(after: Duration) {
     tracing::error!(
         after_s = after.as_secs(),
-        "the node was told to stop and still waits, most likely for its disk; the process ends now. Everything that it \
-         acknowledged is synced. Check the disk before the next start"
+        "shutdown timed out, most likely waiting for the disk; exiting now. All acknowledged data is synced. Check the disk before the next start"
     );
     roost_base::stderr::flush();
     std::process::exit(EXIT_CODE);

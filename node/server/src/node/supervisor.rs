@@ -1,9 +1,10 @@
-//! Supervises this node's replicas: opens them at the start, restarts a replica whose Raft task died, takes a damaged
-//! replica out of service for good, finds the replicas that were lost with a former store, and has failed and lost
-//! replicas replaced.
+//! Supervises this node's replicas: opens them at startup, restarts those whose Raft task died,
+//! permanently takes corrupt ones out of service, finds those lost with a previous store, and
+//! requests replacements for failed and lost ones.
 //!
-//! A damaged replica never votes or acknowledges again under its id (contract C9). Damage in the node's own rows
-//! concerns no single replica: the store is marked as damaged, the process ends, and the next start rebuilds the node.
+//! A corrupt replica never votes or acknowledges again under its id (contract C9). Corruption in
+//! the node's own rows cannot be attributed to one replica, so the store is marked as corrupt, the
+//! process exits, and the next start rebuilds the node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,14 +25,14 @@ use tokio::time::MissedTickBehavior;
 use super::moves::Moves;
 use super::{local_replicas, rebuild};
 
-/// Interval between two rounds.
+/// Interval between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Opens the replicas that are on the disk. A damaged one is marked as failed, and the node continues with the others.
-/// `plan` is the one that the cluster was created with.
+/// Opens the replicas on disk. A corrupt one is marked as failed, and the node continues with the
+/// rest. `plan` is the cluster's bootstrap plan.
 ///
 /// # Errors
-/// A store that fails, or that another version wrote.
+/// Fails if the store fails or was written by another version.
 pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &Plan) -> anyhow::Result<()> {
     let context = &replicas.context;
     let initial_placement = Placement::from_state(&placement::initial_state(plan))?;
@@ -43,12 +44,13 @@ pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &Plan) -> anyhow::R
             .iter()
             .copied();
         let members: BTreeMap<ReplicaId, NodeId> = members.collect();
-        // Only a founding replica initializes its group, with the members that all of them have in the plan. A later replica
-        // is added by its shard's leader.
+        // Only the initial replicas initialize their group, all with the same members from the
+        // plan. Later replicas are added by their shard's leader.
         let is_initial = members.contains_key(&ReplicaId(local.replica));
         open(replicas, local, is_initial.then_some(members)).await?;
     }
-    // Set before the node answers any probe, so that a node that is rebuilding is never reported as ready.
+    // Set this before responding to any probe, so that a rebuilding node is never reported as
+    // ready.
     let progress = rebuild::progress(context.node_id, &context.placement(), &replica_rows);
     context.health.set_rebuild_progress(progress);
     Ok(())
@@ -64,9 +66,9 @@ async fn open(
         return Ok(());
     };
     let Some(reason) = error.corruption() else {
-        return Err(error).with_context(|| format!("cannot open shard {shard}"));
+        return Err(error).with_context(|| format!("failed to open shard {shard}"));
     };
-    tracing::error!(%shard, replica = %id, reason, "a replica is damaged; it does not start");
+    tracing::error!(%shard, replica = %id, reason, "replica is corrupt; not starting it");
     Ok(local_replicas::mark_failed(
         &*replicas.context.store,
         shard,
@@ -83,7 +85,7 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// The supervisor of this router's node.
+    /// Creates the supervisor for the router's node.
     pub(crate) fn new(router: Arc<Router>) -> Self {
         Self {
             context: Arc::clone(&router.context),
@@ -99,7 +101,7 @@ impl Supervisor {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while shutdown.run_until_cancelled(tick.tick()).await.is_some() {
             if let Err(error) = self.run_round().await {
-                tracing::error!(%error, "cannot supervise this node's replicas");
+                tracing::error!(%error, "replica supervision failed");
                 if rebuild::mark_if_corrupt(&self.context.config, &error) {
                     self.context.store_failed.cancel();
                 }
@@ -107,11 +109,14 @@ impl Supervisor {
         }
     }
 
+    /// Runs one round:
+    ///
     /// 1. Restarts or removes failed replicas.
     /// 2. Deletes replicas that were replaced or moved away.
-    /// 3. Records lost replicas, and reports them and the failed ones.
-    /// 4. Opens the new replicas that the cluster has ordered here, and changes the members of shards led here.
-    /// 5. Asks for missing replacements. When there are none, deletes the former store.
+    /// 3. Records lost replicas, and reports both lost and failed ones.
+    /// 4. Opens new replicas assigned to this node, and changes the membership of shards that it
+    ///    leads.
+    /// 5. Requests any missing replacements. Once none is needed, deletes the previous store.
     async fn run_round(&self) -> anyhow::Result<()> {
         self.check_replicas().await?;
         let mut replica_rows = local_replicas::all(&*self.context.store)?;
@@ -136,14 +141,15 @@ impl Supervisor {
                 break;
             }
         }
-        // All replicas that the meta shard places here are here, so the former store is no longer needed.
+        // Every replica that the meta shard places on this node is present, so the previous store
+        // is no longer needed.
         if placement.epoch > 0 && !replica_rows.iter().any(local_replicas::needs_replacement) {
             self.delete_quarantined_stores().await;
         }
         Ok(())
     }
 
-    /// Looks for replicas that have failed: restarts them, or takes them out of service.
+    /// Restarts failed replicas or takes them out of service.
     async fn check_replicas(&self) -> anyhow::Result<()> {
         for replica in self.replicas.all() {
             let failed = replica.group().state().current().failure.clone();
@@ -153,7 +159,7 @@ impl Supervisor {
                     self.remove_corrupt(&replica, reason).await?
                 }
                 Some(GroupFailure::Store(reason)) => {
-                    tracing::error!(shard = %replica.shard(), reason, "the store failed; the node ends");
+                    tracing::error!(shard = %replica.shard(), reason, "the store failed; shutting down");
                     self.context.store_failed.cancel();
                 }
                 Some(GroupFailure::Crashed(reason)) => self.restart(&replica, &reason).await?,
@@ -162,7 +168,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Records the replicas that were lost with a former store.
+    /// Records the replicas that were lost with a previous store.
     async fn record_lost(
         &self,
         placement: &Placement,
@@ -183,7 +189,7 @@ impl Supervisor {
         local_replicas::write(&*self.context.store, &lost)?;
         tracing::error!(
             replicas = lost.len(),
-            "replicas were lost with a former store; they will be replaced"
+            "replicas were lost with a previous store and will be replaced"
         );
         Ok(lost)
     }
@@ -201,7 +207,7 @@ impl Supervisor {
         let lost = in_state(ReplicaState::Lost).count();
         metrics::LOST_REPLICAS.handle().set(lost as f64);
         let warning =
-            (!corrupt.is_empty()).then(|| format!("damaged replicas: {}", corrupt.join("; ")));
+            (!corrupt.is_empty()).then(|| format!("corrupt replicas: {}", corrupt.join("; ")));
         self.context.health.set_warning("damage", warning);
         let progress = rebuild::progress(self.context.node_id, placement, replica_rows);
         self.context.health.set_rebuild_progress(progress);
@@ -218,25 +224,28 @@ impl Supervisor {
         match deleted {
             Ok(Ok(false)) => {}
             Ok(Ok(true)) => {
-                tracing::info!("the node is rebuilt; the store that was set aside is deleted")
+                tracing::info!("rebuild complete; deleted the quarantined store")
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the store that was set aside cannot be deleted")
+                tracing::warn!(%error, "failed to delete the quarantined store")
             }
-            Err(error) => tracing::warn!(%error, "the deletion of the store set aside ended early"),
+            Err(error) => {
+                tracing::warn!(%error, "deletion of the quarantined store exited unexpectedly")
+            }
         }
     }
 
-    /// Stops a damaged replica first, because its answers cannot be trusted, and then marks it as failed.
+    /// Stops a corrupt replica first, because its responses cannot be trusted, and then marks it as
+    /// failed.
     async fn remove_corrupt(&self, replica: &Replica, reason: String) -> anyhow::Result<()> {
-        tracing::error!(shard = %replica.shard(), replica = %replica.id(), reason, "a replica is damaged; it stops");
+        tracing::error!(shard = %replica.shard(), replica = %replica.id(), reason, "replica is corrupt; stopping it");
         self.replicas.close(replica.shard()).await;
         local_replicas::mark_failed(&*self.context.store, replica.shard(), replica.id(), reason)?;
         Ok(())
     }
 
     async fn restart(&self, replica: &Replica, reason: &str) -> anyhow::Result<()> {
-        tracing::error!(shard = %replica.shard(), reason, "a replica's Raft task died; the replica is restarted");
+        tracing::error!(shard = %replica.shard(), reason, "a replica's Raft task died; restarting the replica");
         metrics::RESTARTS.handle().increment(1);
         self.replicas.close(replica.shard()).await;
         let row = local_replicas::active(replica.shard().0, replica.id().0);

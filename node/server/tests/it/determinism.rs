@@ -1,8 +1,8 @@
-//! The same log gives the same bytes: in two processes, cut into different batches, with a restart and a snapshot in
-//! between.
+//! The same log must produce the same bytes: in two processes, with different batching, and with a
+//! restart and a snapshot along the way.
 //!
-//! The processes are this test binary, started again. Their random values (the order of a `HashMap`, addresses) differ,
-//! and must not influence a state.
+//! The processes are child runs of this test binary. Their sources of randomness (`HashMap` order,
+//! addresses) differ, and must not affect the state.
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
@@ -37,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 const SEEDS: [u64; 3] = [11, 12, 13];
 const COMMANDS: usize = 600;
 const BATCH_MAX: usize = 16;
-/// The task of a child process: `seed how`.
+/// Environment variable with a child process's task: `seed mode`.
 const TASK_ENV: &str = "ROOST_DETERMINISM_TASK";
 const SHARD: ShardId = ShardId(0);
 
@@ -46,8 +46,9 @@ fn run_seed() -> u64 {
     std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| seed.parse().expect("a numeric seed"))
 }
 
-/// Goal and method: see the module. One process applies the commands one by one. The other replicates batches to three
-/// replicas, restarts one of them, and fills the third by a snapshot. Both also apply the commands to the meta shard.
+/// One process applies the commands one at a time. The other replicates batches to three replicas,
+/// restarts one of them, and initializes the third from a snapshot. Both also apply the commands to
+/// the meta shard.
 #[test]
 fn same_log_produces_same_state_across_processes() {
     for seed in SEEDS.map(|seed| seed + run_seed()) {
@@ -61,7 +62,7 @@ fn same_log_produces_same_state_across_processes() {
     }
 }
 
-/// Goal: the logs test all commands. Method: each kind is accepted in at least one of 30 logs.
+/// Each kind of command is accepted in at least one of 30 generated logs.
 #[test]
 fn logs_cover_every_command_kind() {
     let mut remaining = command_generator::kinds();
@@ -76,15 +77,14 @@ fn logs_cover_every_command_kind() {
     assert_eq!(remaining, []);
 }
 
-/// Goal: the log changes the state, and the digest tells states apart. Method: a log, and the same log with another
-/// end.
+/// The log changes the state, and a different last command changes the digest.
 #[test]
 fn different_log_produces_different_digest() {
     let mut log = generate_log(SEEDS[0]);
     let (all, accepted) = apply(&command_generator::machine(), &log);
     let accepted = accepted.len();
     assert!(accepted * 3 > COMMANDS, "{accepted} commands were accepted");
-    let (time_ms, _) = log.pop().expect("there are commands");
+    let (time_ms, _) = log.pop().expect("the log is not empty");
     let add = AddDevice {
         user: "erin".to_owned(),
         ..AddDevice::default()
@@ -93,13 +93,13 @@ fn different_log_produces_different_digest() {
     assert_ne!(apply(&command_generator::machine(), &log).0, all);
 }
 
-/// The work of the child processes. Does nothing when it is run by itself.
+/// Entry point of the child processes. Does nothing when run directly.
 #[test]
 fn child() {
     let Ok(task) = std::env::var(TASK_ENV) else {
         return;
     };
-    let (seed, mode) = task.split_once(' ').expect("a seed and a way");
+    let (seed, mode) = task.split_once(' ').expect("a seed and a mode");
     let seed = seed.parse().expect("a seed");
     let mut digests = match mode {
         "plain" => vec![apply(&command_generator::machine(), &generate_log(seed)).0],
@@ -113,19 +113,19 @@ fn child() {
 
 /// Runs [`child`] in a separate process and returns the digests that it prints.
 fn run_child(seed: u64, mode: &str) -> Vec<String> {
-    let test_binary = std::env::current_exe().expect("a running test is a file");
+    let test_binary = std::env::current_exe().expect("the test binary has a path");
     let output = Process::new(test_binary)
         .args(["determinism::child", "--exact", "--nocapture"])
         .env(TASK_ENV, format!("{seed} {mode}"))
         .output()
-        .expect("this file can be run again");
+        .expect("the test binary can be spawned");
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.success(),
         "seed {seed}, {mode}: {stdout}{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    // The test runner may have begun the line.
+    // The test runner may have printed a prefix on the same line.
     let digests = stdout
         .split("digest ")
         .skip(1)
@@ -133,7 +133,8 @@ fn run_child(seed: u64, mode: &str) -> Vec<String> {
     digests.map(str::to_owned).collect()
 }
 
-/// Applies command by command, in memory. Returns the digest and the kinds of the accepted commands.
+/// Applies the commands one at a time, in memory. Returns the digest and the kinds of the accepted
+/// commands.
 fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant<Kind>>) {
     let store = MemoryStore::new();
     let home = Home {
@@ -145,7 +146,7 @@ fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant
         let batch = command_generator::next_batch(&mut rest, 1).expect("each command is a batch");
         let mut txn = Txn::new(&store, home);
         let applied = machine.apply(&mut txn, &batch);
-        let outcomes = applied.expect("the store is whole").outcomes;
+        let outcomes = applied.expect("the store is healthy").outcomes;
         let is_accepted = match &outcomes[0].outcome {
             Some(outcome::Outcome::Send(send)) => send.responses.iter().any(|a| a.error.is_none()),
             Some(outcome::Outcome::Rejected(_)) | None => false,
@@ -153,20 +154,21 @@ fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant
         };
         accepted.extend(is_accepted.then(|| discriminant(kind)));
         let written = store.write(WriteBatch(txn.into_ops()));
-        written.expect("the store is whole");
+        written.expect("the store is healthy");
     }
     let digest = Reader::new(&store, home).digest();
-    (digest.expect("the store is whole"), accepted)
+    (digest.expect("the store is healthy"), accepted)
 }
 
-/// Replicates the log in batches of random size. The first replica, on RocksDB, restarts after a third of the log. The
-/// third replica starts after two thirds, when the log no longer reaches back to its beginning.
+/// Replicates the log in randomly sized batches. The first replica, on RocksDB, restarts after a
+/// third of the log. The third replica starts after two thirds, once the start of the log has been
+/// purged.
 fn replicate(seed: u64) -> Vec<u128> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build();
-    let runtime = runtime.expect("a runtime of one thread needs nothing");
+    let runtime = runtime.expect("the runtime builds");
     runtime.block_on(async {
         roost_cluster::raft::seed(seed);
         let dir = tempfile::tempdir().expect("a temporary directory");
@@ -180,7 +182,7 @@ fn replicate(seed: u64) -> Vec<u128> {
         let in_memory = RunningReplica::open(&network, 2, Arc::new(MemoryStore::new())).await;
         for replica in [&on_rocks, &in_memory] {
             let initialized = replica.group.initialize(members()).await;
-            initialized.expect("it is a member");
+            initialized.expect("the replica is a member");
         }
         propose(&[&on_rocks, &in_memory], first, &mut rng).await;
         on_rocks.stop(&network).await;
@@ -207,7 +209,7 @@ fn replicate(seed: u64) -> Vec<u128> {
     })
 }
 
-/// A replica, and the token that ends its tasks.
+/// A replica and the token that stops its tasks.
 struct RunningReplica {
     number: u64,
     group: Arc<RaftGroup>,
@@ -233,7 +235,7 @@ impl RunningReplica {
             snapshot_limits: Arc::default(),
             effects: Arc::new(|_| ()),
         });
-        let group = Arc::new(group.await.expect("the store is whole"));
+        let group = Arc::new(group.await.expect("the store is healthy"));
         network.serve(node(number), Arc::new(RaftOnlyService(Arc::clone(&group))));
         let (heartbeat_group, stopped) = (Arc::clone(&group), shutdown.clone());
         tokio::spawn(async move {
@@ -268,11 +270,11 @@ impl RunningReplica {
             .group
             .enforce_retention(retention)
             .await
-            .expect("the store is whole");
-        assert!(up_to.is_some(), "there is something to purge");
+            .expect("the store is healthy");
+        assert!(up_to.is_some(), "nothing to purge");
         let mut state = self.group.state();
         let purged = state.wait_for(|state| state.purged >= up_to).await;
-        purged.expect("the group lives");
+        purged.expect("the group is running");
     }
 
     async fn wait_until_applied(&self, index: Option<u64>) {
@@ -281,18 +283,18 @@ impl RunningReplica {
         let applied = tokio::time::timeout(Duration::from_secs(60), applied).await;
         applied
             .expect("the leader replicates")
-            .expect("the group lives");
-        self.group.catch_up().await.expect("the store is whole");
+            .expect("the group is running");
+        self.group.catch_up().await.expect("the store is healthy");
     }
 
     fn digest(&self) -> u128 {
         let view = self.group.view();
         let digest = Reader::new(view.store().as_ref(), view.home()).digest();
-        digest.expect("the store is whole")
+        digest.expect("the store is healthy")
     }
 }
 
-/// Answers Raft requests and nothing else.
+/// Handles only Raft requests.
 struct RaftOnlyService(Arc<RaftGroup>);
 
 impl Service for RaftOnlyService {
@@ -343,7 +345,8 @@ async fn open_rocks(dir: &Path) -> Arc<dyn Store> {
     Arc::new(opened.expect("the store can be opened"))
 }
 
-/// Proposes commands in batches of random size, each exactly once: nothing fails in this test.
+/// Proposes commands in randomly sized batches, each exactly once, since this test injects no
+/// failures.
 async fn propose(replicas: &[&RunningReplica], log: &[(u64, Kind)], rng: &mut StdRng) {
     let mut rest = log;
     while let Some(batch) =
@@ -351,7 +354,7 @@ async fn propose(replicas: &[&RunningReplica], log: &[(u64, Kind)], rng: &mut St
     {
         let group = &wait_for_leader(replicas).await.group;
         let proposed = group.propose(batch.encode_to_vec().into()).await;
-        let outcomes = proposed.expect("nothing fails here");
+        let outcomes = proposed.expect("no failures are injected");
         assert_eq!(outcomes.len(), batch.commands.len());
     }
 }
@@ -380,7 +383,7 @@ fn members() -> BTreeMap<ReplicaId, NodeId> {
         .collect()
 }
 
-/// A log of commands of every kind.
+/// Generates a log with commands of every kind.
 fn generate_log(seed: u64) -> Vec<(u64, Kind)> {
     let mut bytes = vec![0; COMMANDS * 100];
     StdRng::seed_from_u64(seed).fill(&mut bytes[..]);

@@ -1,6 +1,6 @@
-//! Tests from outside the modules: modules keep their layers, the same log gives the same bytes, a small cluster in one
-//! thread keeps its promises under a seed, and a broken promise is noticed. This is one binary, because linking takes
-//! long.
+//! Integration tests: the same log produces the same bytes, a small single-threaded cluster upholds
+//! its guarantees for each seed, a violated guarantee is detected, and unbounded channels document
+//! their limits. They share one binary because linking is slow.
 
 mod determinism;
 mod mutation_tests;

@@ -1,5 +1,5 @@
-//! Shows that the simulation can fail. A node that breaks one promise on purpose must raise the expected violation, in
-//! a run that passes without the break.
+//! Shows that the simulation can fail. A node that deliberately breaks one guarantee must cause the
+//! expected violation, in a run that passes without the failpoint.
 
 use std::time::Instant;
 
@@ -8,12 +8,13 @@ use roost_base::failpoints::Failpoint;
 use crate::simulation::run::{FaultBias, Plan, RunResult};
 use crate::simulation::{plan, subprocess};
 
-/// Seeds that are tried for a break.
+/// Seeds to try for each failpoint.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=300;
-/// Clients of a broken cluster wait in vain, so they give up earlier; seconds of virtual time.
+/// Client timeout in virtual seconds. Shorter than usual, because clients of a broken cluster may
+/// wait forever.
 const CLIENT_TIMEOUT_S: u64 = 100;
 
-/// The violation that a break must raise.
+/// Returns the violation that a failpoint must cause.
 fn expected_violation(failpoint: Failpoint) -> &'static str {
     match failpoint {
         Failpoint::NoSync => "Lost",
@@ -33,8 +34,8 @@ fn expected_violation(failpoint: Failpoint) -> &'static str {
     }
 }
 
-/// Goal: the tests notice every kind of broken promise. Method: for each break, try seeds until one raises the expected
-/// violation; then run the same seed without the break.
+/// For each failpoint, tries seeds until one causes the expected violation, then checks that the
+/// same seed passes without the failpoint.
 #[test]
 #[cfg_attr(
     not(feature = "failpoints"),
@@ -68,15 +69,15 @@ fn every_failpoint_is_detected() {
         match detected {
             Some((seed, description)) => {
                 println!(
-                    "{name}: {kind} under seed {seed}, {runs} runs, {elapsed_s:.1} s ({})",
+                    "{name}: {kind} with seed {seed}, {runs} runs, {elapsed_s:.1} s ({})",
                     other_violations.join(", ")
                 );
                 println!("    {description}");
-                let baseline =
-                    subprocess::run_one(plan_for(failpoint, seed), None).expect("it runs");
+                let baseline = subprocess::run_one(plan_for(failpoint, seed), None)
+                    .expect("the run completes");
                 assert!(
                     baseline.found.is_empty(),
-                    "{name}: without the break seed {seed} finds {:?}",
+                    "{name}: without the failpoint, seed {seed} finds {:?}",
                     baseline.found
                 );
             }
@@ -89,21 +90,21 @@ fn every_failpoint_is_detected() {
             }
         }
     }
-    assert!(undetected.is_empty(), "not noticed: {undetected:?}");
+    assert!(undetected.is_empty(), "not detected: {undetected:?}");
 }
 
-/// All breaks, or the one that `ROOST_FAILPOINTS` names.
+/// Returns all failpoints, or the one named by `ROOST_FAILPOINTS`.
 fn selected_failpoints() -> Vec<Failpoint> {
     let name = std::env::var("ROOST_FAILPOINTS").ok();
     let is_selected =
         |failpoint: &&Failpoint| name.as_deref().is_none_or(|name| failpoint.name() == name);
     let selected: Vec<Failpoint> = Failpoint::ALL.iter().filter(is_selected).copied().collect();
-    assert!(!selected.is_empty(), "there is no break {name:?}");
+    assert!(!selected.is_empty(), "unknown failpoint {name:?}");
     selected
 }
 
-/// A seed that has shown a break that few seeds show. It and later seeds are tried first, to save time. Any change to
-/// the code may change what a seed shows.
+/// Returns a seed known to expose a failpoint that few seeds expose. That seed and later ones are
+/// tried first to save time. Any code change may alter what a seed exposes.
 fn first_seed_to_try(failpoint: Failpoint) -> u64 {
     match failpoint {
         Failpoint::AnyClock => 55,
@@ -111,8 +112,8 @@ fn first_seed_to_try(failpoint: Failpoint) -> u64 {
     }
 }
 
-/// The usual plan of a seed. Some promises matter only when several faults happen in a certain order, so these get a
-/// slant.
+/// Returns the default plan for a seed. Some guarantees matter only under a specific sequence of
+/// faults, so their plans are biased toward it.
 fn plan_for(failpoint: Failpoint, seed: u64) -> Plan {
     let slant = match failpoint {
         Failpoint::StaleReads => FaultBias::Lonely,
@@ -127,7 +128,7 @@ fn plan_for(failpoint: Failpoint, seed: u64) -> Plan {
     }
 }
 
-/// The seed and the first violation of this kind.
+/// Returns the seed and the first violation of this kind.
 fn first_violation(result: &RunResult, kind: &str) -> Option<(u64, String)> {
     let mut found = result.found.iter();
     let found = found.find(|found| found.kind == kind)?;

@@ -1,12 +1,12 @@
-//! Every unbounded channel has a comment that says what bounds its contents.
+//! Every unbounded channel must have a comment that explains what limits its contents.
 
 use std::fs;
 use std::path::Path;
 
 const CONSTRUCTORS: [&str; 2] = ["unbounded_channel(", "unbounded()"];
 
-/// Goal: every unbounded channel of the node and the client has a stated bound. Method: search the sources. The comment right
-/// above a channel has to say what it is "bounded by".
+/// Scans the node and client sources. The comment directly above each unbounded channel must state
+/// what it is "bounded by".
 #[test]
 fn unbounded_channels_document_their_limit() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -25,11 +25,15 @@ fn unbounded_channels_document_their_limit() {
             missing.extend(lines.map(|line| format!("{}:{line}", path.display())));
         });
     }
-    assert!(found >= 5, "the search finds them at all");
-    assert!(missing.is_empty(), "no bound:\n{}", missing.join("\n"));
+    assert!(found >= 5, "the scan found too few channels");
+    assert!(
+        missing.is_empty(),
+        "no documented limit:\n{}",
+        missing.join("\n")
+    );
 }
 
-/// Goal: the check can fail.
+/// The check can fail.
 #[test]
 fn detects_undocumented_channel() {
     let constructor = format!("let (a, b) = mpsc::{});", CONSTRUCTORS[0]);
@@ -46,11 +50,13 @@ fn detects_undocumented_channel() {
     );
 }
 
-/// How many channels a source opens, and the lines of those without such a comment.
+/// Returns the number of unbounded channels in a source file, and the line numbers of those without
+/// such a comment.
 fn scan_source(text: &str) -> (usize, Vec<usize>) {
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let tests = lines.iter().position(|line| *line == "#[cfg(test)]");
-    // A module of tests stands at the end. A declaration of a test module in another file may stand anywhere.
+    // An inline test module is at the end of the file, but the declaration of an external one may
+    // be anywhere.
     let code = match tests {
         Some(index) if lines.get(index + 1).is_some_and(|next| next.ends_with('{')) => {
             &lines[..index]
@@ -80,7 +86,7 @@ fn scan_source(text: &str) -> (usize, Vec<usize>) {
 }
 
 fn visit(directory: &Path, callback: &mut impl FnMut(&Path, &str)) {
-    for entry in fs::read_dir(directory).expect("the sources are there") {
+    for entry in fs::read_dir(directory).expect("the sources are readable") {
         let path = entry.expect("readable").path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_test = name == "tests" || name == "tests.rs" || name.ends_with("_tests.rs");

@@ -1,4 +1,4 @@
-//! Rows from the outboxes of other shards.
+//! Generates rows from the outboxes of other shards.
 
 use prost::Message as _;
 use roost_base::types::ShardId;
@@ -36,7 +36,7 @@ impl Generator<'_> {
             Content::Recovered(_) => (Content::Recovered(self.mostly(0) as u32), to),
         };
         InboundItem {
-            // Sometimes the last row again.
+            // Occasionally repeat the previous row number.
             number: self.inbound - u64::from(self.rarely()),
             item: Some(OutboxItem {
                 to,
@@ -94,7 +94,8 @@ impl Generator<'_> {
         }
     }
 
-    /// A message, or the notice of a change, without which no person belongs to a group.
+    /// Generates a message or a change notice. Without such notices, no user would ever join a
+    /// group.
     pub(super) fn group_message(&mut self) -> GroupMessage {
         let (from, group, to) = (self.individual(), self.group(), vec![self.member()]);
         let mut envelope = self.envelope(&from, "", &group);

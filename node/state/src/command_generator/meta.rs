@@ -1,4 +1,4 @@
-//! Commands of the meta shard.
+//! Generates meta shard commands.
 
 use roost_base::auth::AdminToken;
 use roost_base::types::NodeId;
@@ -105,7 +105,7 @@ fn node(number: u8) -> NodeRecord {
     }
 }
 
-/// A cluster of one node with two shards.
+/// Returns the plan for a single-node cluster with two shards.
 pub(super) fn plan() -> Plan {
     let placement = (0..2).map(|shard| ShardPlacement {
         shard,

@@ -1,8 +1,8 @@
-//! Commands of every kind, made of any bytes, for the tests of the state machines: the fuzz target `commands`, the properties of
-//! `shard`, and `tests/it/determinism.rs`.
+//! Generates commands of every kind from arbitrary bytes, for the state machine tests: the
+//! `commands` fuzz target, the property tests of `shard`, and `tests/it/determinism.rs`.
 //!
-//! Most commands are valid, because a rejected command tests little. A new kind of command, or a new field of one, does not compile
-//! before this module makes it.
+//! Most generated commands are valid, because a rejected command exercises little code. Adding a
+//! command kind or field fails to compile until this module generates it.
 
 mod inbound;
 mod meta;
@@ -30,7 +30,7 @@ use crate::storage::keys::Home;
 use crate::storage::memory::MemoryStore;
 use crate::storage::{Batch as Writes, Store as _};
 
-/// All people and groups in the commands.
+/// All users and groups that appear in the commands.
 pub const USERS: [&str; 6] = [
     "alice",
     "bob",
@@ -53,7 +53,7 @@ const HOME: Home = Home {
 };
 const LARGE_VALUES: [u64; 6] = [DAY_MS, NOON_MS, 1 << 32, 1 << 63, u64::MAX - 1, u64::MAX];
 
-/// So low that some commands reach each of them.
+/// Limits low enough that some commands reach each of them.
 const LIMITS: Limits = Limits {
     queue_entries_max: 30,
     queue_bytes_max: 8_000,
@@ -69,7 +69,7 @@ const LIMITS: Limits = Limits {
     media_bytes_max: 200_000,
 };
 
-/// All kinds of commands. Frequent kinds are in the list several times.
+/// All command kinds, repeated according to their weight.
 static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
     let kinds = kinds().into_iter();
     let kinds = kinds.flat_map(|kind| vec![kind.clone(); weight(&kind)]);
@@ -80,7 +80,7 @@ static CONTENTS: LazyLock<Vec<Content>> =
 static MEDIA_STEPS: LazyLock<Vec<Step>> =
     LazyLock::new(|| variants(|change: ChangeMedia| change.step));
 
-/// The state machine of the shard to which all users of the commands belong.
+/// Returns the state machine of the shard that owns all users in the commands.
 #[must_use]
 pub fn machine() -> UserShard {
     UserShard {
@@ -90,14 +90,15 @@ pub fn machine() -> UserShard {
     }
 }
 
-/// All kinds of commands, without content.
+/// Returns all command kinds, with default content.
 #[must_use]
 pub fn kinds() -> Vec<Kind> {
     variants(|command: Command| command.command)
 }
 
-/// Makes commands of bytes, each with the time at which it is proposed. The log ends with the bytes, or with this number of commands.
-/// It begins with accounts, a group and a cluster.
+/// Generates a log of commands from `bytes`, each with its proposal time. The log starts by
+/// creating accounts, a group and a cluster, and ends when the bytes run out or at `commands_max`
+/// commands.
 #[must_use]
 pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
     let mut generator = Generator {
@@ -116,7 +117,8 @@ pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
         .collect();
     log.iter().for_each(|initial| generator.apply(initial));
     while log.len() < commands_max && !generator.bytes.as_slice().is_empty() {
-        // Many commands have the same time, so that there are batches to cut.
+        // Many commands share a timestamp, so that they can be split into batches in different
+        // ways.
         if generator.byte() < 8 {
             generator.now_ms += u64::from(generator.byte()) * HOUR_MS / 8;
         }
@@ -128,7 +130,8 @@ pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
     log
 }
 
-/// Takes the next commands with the same time from a log, at most `size`.
+/// Removes up to `size` commands with the same timestamp from the front of a log, and returns them
+/// as a batch.
 pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
     let rest = *log;
     let time_ms = rest.first()?.0;
@@ -150,9 +153,10 @@ pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
     })
 }
 
-/// Every variant of the only `oneof` of a message, without content: protobuf reads an empty field as its default.
+/// Returns every variant of a message's only `oneof`, with default content. Relies on protobuf
+/// decoding an empty field as its default.
 fn variants<M: Message + Default, V>(variant: fn(M) -> Option<V>) -> Vec<V> {
-    /// No message of ours has a field with a higher number.
+    /// Covers the field numbers of all our messages.
     const FIELDS: Range<usize> = 1..256;
     const VARINT: usize = 0;
     const LENGTH_DELIMITED: usize = 2;
@@ -176,7 +180,8 @@ fn weight(kind: &Kind) -> usize {
     }
 }
 
-/// Accounts for all but the last person, a group with them, and a cluster of one node.
+/// Returns commands that create accounts for all but the last user, a group containing them, and a
+/// single-node cluster.
 fn initial_commands() -> Vec<Kind> {
     let device = |user: &&str| {
         Kind::AddDevice(AddDevice {
@@ -199,26 +204,26 @@ fn initial_commands() -> Vec<Kind> {
     devices.chain([group, cluster]).collect()
 }
 
-/// Makes commands, and remembers what makes later ones valid.
+/// Generates commands, tracking the state needed to keep later ones valid.
 struct Generator<'a> {
     bytes: Iter<'a, u8>,
-    /// When the next command is proposed.
+    /// Proposal time of the next command.
     now_ms: u64,
-    /// The state after the commands so far.
+    /// State after applying the commands so far.
     state: MemoryStore,
-    /// The row of the person who was chosen last.
+    /// Row of the most recently chosen user.
     row: User,
-    /// The last position by sender, device, recipient and chain.
+    /// Last position per (sender, device, recipient, producer).
     positions: BTreeMap<(String, u32, String, u64), u64>,
-    /// Number of messages so far.
+    /// Number of messages generated so far.
     message_count: u64,
-    /// The last number of an outbox row from another shard.
+    /// Number of the last outbox row from another shard.
     inbound: u64,
-    /// Hash and time of the requests for PINs.
+    /// Hash and time of each PIN request.
     pin_requests: Vec<(Bytes, u64)>,
 }
 
-/// Values.
+/// Value generators.
 impl Generator<'_> {
     fn apply(&mut self, command: &(u64, Kind)) {
         let batch = next_batch(&mut std::slice::from_ref(command), 1);
@@ -229,7 +234,7 @@ impl Generator<'_> {
         result.expect("the store is whole");
     }
 
-    /// The next byte, and zeros after the end.
+    /// Returns the next input byte, or 0 once the input is exhausted.
     fn byte(&mut self) -> u8 {
         self.bytes.next().copied().unwrap_or(0)
     }
@@ -246,7 +251,7 @@ impl Generator<'_> {
         self.byte() >= 224
     }
 
-    /// This value in one of eight cases, otherwise nothing.
+    /// Returns `value` with probability 1/8, otherwise the default.
     fn rarely_with<T: Default>(&mut self, value: impl FnOnce(&mut Self) -> T) -> T {
         if self.rarely() {
             value(self)
@@ -255,7 +260,7 @@ impl Generator<'_> {
         }
     }
 
-    /// This value in one of four cases, otherwise nothing.
+    /// Returns `value` with probability 1/4, otherwise the default.
     fn sometimes_with<T: Default>(&mut self, value: impl FnOnce(&mut Self) -> T) -> T {
         if self.byte().is_multiple_of(4) {
             value(self)
@@ -264,12 +269,12 @@ impl Generator<'_> {
         }
     }
 
-    /// Any number below a limit that is not much higher than 256.
+    /// Returns a number below `limit`, which should not be much greater than 256.
     fn below(&mut self, limit: u64) -> u64 {
         u64::from(self.byte()) * limit / 256
     }
 
-    /// Mostly this number, otherwise any.
+    /// Returns `usual` most of the time, otherwise a small or very large number.
     fn mostly(&mut self, usual: u64) -> u64 {
         match self.byte() {
             0..=239 => usual,
@@ -301,7 +306,7 @@ impl Generator<'_> {
         }
     }
 
-    /// A member of a group, with the number that the group gives the person if nobody has left it.
+    /// Returns a group member, with the member number that they would have if no member had left.
     fn member(&mut self) -> Recipient {
         let index = usize::from(self.byte()) % USER_COUNT;
         Recipient {
@@ -311,7 +316,7 @@ impl Generator<'_> {
         }
     }
 
-    /// Mostly a device of the person who was chosen last.
+    /// Returns a device, usually one that belongs to the most recently chosen user.
     fn device(&mut self) -> u32 {
         let devices: Vec<_> = self.row.devices.iter().map(|it| it.device).collect();
         if devices.is_empty() || self.rarely() {
@@ -321,7 +326,7 @@ impl Generator<'_> {
         }
     }
 
-    /// A device that changes the own account, or 0 for an administrator.
+    /// Returns a device that changes its own account, or 0 for an administrator.
     fn by_device(&mut self) -> u32 {
         match self.byte() % 4 {
             0 => 0,
@@ -344,12 +349,12 @@ impl Generator<'_> {
         vec![self.byte() % 3; 32].into()
     }
 
-    /// A hash, mostly absent.
+    /// Returns a hash that is usually empty.
     fn optional_hash(&mut self) -> Bytes {
         self.sometimes_with(Self::hash)
     }
 
-    /// An item of a topic, or rarely none, which stands for the topic itself.
+    /// Returns an item name or, rarely, an empty name, which refers to the topic itself.
     fn item_name(&mut self) -> String {
         if self.rarely() {
             String::new()
@@ -362,7 +367,8 @@ impl Generator<'_> {
         vec![b'x'; usize::from(self.byte())].into()
     }
 
-    /// A place in a queue, if the messages so far were for all people alike.
+    /// Returns a plausible queue cursor, assuming that the messages so far were spread evenly
+    /// across users.
     fn cursor(&mut self) -> Option<Cursor> {
         let likely = self.below(self.message_count / USER_COUNT as u64 + 8);
         Some(Cursor {
@@ -371,7 +377,7 @@ impl Generator<'_> {
         })
     }
 
-    /// A place up to `last_seq` in the queue of the person who was chosen last.
+    /// Returns a cursor up to `last_seq` in the queue of the most recently chosen user.
     fn own_cursor(&mut self, last_seq: u64) -> Option<Cursor> {
         let likely = self.below(last_seq + 1);
         Some(Cursor {
@@ -388,7 +394,7 @@ impl Generator<'_> {
         }
     }
 
-    /// The next jobs of the timetable, of which some are not due yet.
+    /// Returns the next scheduled jobs, some of which may not be due yet.
     fn jobs(&mut self) -> Vec<JobId> {
         let until_ms = self.now_ms + self.choose(&[0, 0, DAY_MS, 30 * DAY_MS]);
         let jobs = Reader::new(&self.state, HOME).due_jobs(until_ms, None, 32);
@@ -397,7 +403,7 @@ impl Generator<'_> {
     }
 }
 
-/// Commands.
+/// Command generators.
 impl Generator<'_> {
     fn command(&mut self) -> Kind {
         match self.choose(&KINDS) {

@@ -1,4 +1,4 @@
-//! Commands of a user's shard.
+//! Generates user shard commands.
 
 use bytes::Bytes;
 use roost_base::auth::ClusterSecret;

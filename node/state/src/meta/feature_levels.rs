@@ -1,4 +1,5 @@
-//! The active feature level: the cluster uses the formats of this level, whatever newer ones its programs know.
+//! The active feature level. The cluster uses the formats of this level, even if its binaries
+//! support newer ones.
 
 use roost_base::versions;
 use roost_proto::storage::{ClusterState, NodeRecord, NodeState, Outcome, RaiseLevel};
@@ -6,17 +7,19 @@ use roost_proto::v1::Code;
 
 use crate::shard::{done, rejected};
 
-/// How long all nodes must have understood a higher level before it becomes active by itself. Until then they can go back.
+/// Time for which all nodes must support a higher level before it is activated automatically. Until
+/// then they can be downgraded.
 pub const AUTO_RAISE_DELAY_MS: u64 = 24 * 3_600_000;
 
-/// Rejects a node whose program does not understand the active level.
+/// Rejects a node whose binary does not support the active level.
 pub(super) fn check_supported(cluster: &ClusterState, node: &NodeRecord) -> Result<(), Outcome> {
     let (min, max) = (node.feature_level_min, node.feature_level);
     let result = versions::check_active_level(cluster.active_level, min, max);
     result.map_err(|reason| rejected(Code::Forbidden, &reason))
 }
 
-/// Raises the active level, at once or after [`RAISE_AFTER_MS`]. `now_ms` is shard time.
+/// Raises the active level, either immediately or after [`AUTO_RAISE_DELAY_MS`]. `now_ms` is shard
+/// time.
 pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64) -> Outcome {
     if raise.level <= cluster.active_level {
         return done(false);
@@ -41,7 +44,7 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64)
     done(false)
 }
 
-/// Ends the wait for a higher level if a node has gone back, or has joined with an older program.
+/// Cancels the pending raise if a node was downgraded or joined with an older version.
 pub(super) fn reset_delay_if_lagging(cluster: &mut ClusterState) {
     let next = cluster.active_level.saturating_add(1);
     if !lagging_nodes(cluster, next).is_empty() {
@@ -49,7 +52,8 @@ pub(super) fn reset_delay_if_lagging(cluster: &mut ClusterState) {
     }
 }
 
-/// The names of the nodes that do not understand a level. Silent nodes count, because they may return; lost ones never do.
+/// Returns the names of the nodes that do not support `level`. Unresponsive nodes count because
+/// they may return; lost nodes never do.
 fn lagging_nodes(cluster: &ClusterState, level: u32) -> Vec<&str> {
     let members = cluster.nodes.iter();
     let live = members.filter(|member| member.state() != NodeState::Lost);
@@ -77,7 +81,7 @@ mod tests {
         }
     }
 
-    /// Three nodes, of which the last understands only level 1.
+    /// Returns a three-node cluster whose last node supports only level 1.
     fn cluster() -> ClusterState {
         let nodes = vec![record(1, 2), record(2, 2), record(3, 1)];
         let plan = crate::placement::plan(String::new(), nodes, 1, 3, bytes::Bytes::new());
@@ -87,7 +91,7 @@ mod tests {
         }
     }
 
-    /// The rejection of a command, if there is one.
+    /// Applies a command and returns its rejection message, if any.
     fn apply(cluster: &mut ClusterState, kind: Kind, now_ms: u64) -> Option<String> {
         let command = Command {
             command: Some(kind),
@@ -117,7 +121,7 @@ mod tests {
         assert_eq!(cluster.active_level, 1);
         assert_eq!(apply(&mut cluster, raise(false), NOON_MS), None);
         assert_eq!(cluster.active_level, 2);
-        // A member, and a new node.
+        // An existing member, then a new node.
         for number in [3, 4] {
             let rejection = apply(&mut cluster, update_node(number, 1), NOON_MS).expect("too old");
             assert!(rejection.contains("run the newer program"), "{rejection}");

@@ -1,8 +1,10 @@
-//! The meta shard's state machine: cluster id, nodes, replica ids, placement. It is pure, like the one in `shard`.
+//! The meta shard's state machine: cluster id, nodes, replica ids and placement. Like the one in
+//! `shard`, it is pure.
 //!
-//! The whole state is one row. Every change raises the epoch. The founding plan is its first content. Then nodes join
-//! and leave ([`nodes`]), and replicas of shards move between them ([`moves`]). The id of a replica or of a node that has
-//! left is never used again. [`feature_levels`] decides which formats the cluster uses.
+//! The entire state is a single row, initialized from the bootstrap plan. Every change increments
+//! the epoch. Nodes join and leave ([`nodes`]), and replicas move between them ([`moves`]). The ids
+//! of removed replicas and nodes are never reused. [`feature_levels`] determines which formats the
+//! cluster uses.
 
 mod feature_levels;
 mod moves;
@@ -76,11 +78,12 @@ impl Machine for MetaShard {
     }
 }
 
-/// The meta shard during its recovery, with what its node has heard of a newer state. A token that was ended stays so, and the formats that
-/// user shards have begun to use stay active.
+/// The meta shard during recovery, together with any newer state that its node has seen. This
+/// ensures that a revoked token stays revoked, and that formats already in use by user shards stay
+/// active.
 #[derive(Debug)]
 pub struct RecoveringMetaShard {
-    /// `None` if it was never changed.
+    /// `None` if the token was never rotated.
     pub admin_token: Option<AdminToken>,
     /// See [`versions`](roost_base::versions).
     pub active_level: u32,
@@ -98,7 +101,8 @@ impl Machine for RecoveringMetaShard {
         after: Option<&str>,
     ) -> Result<Option<String>, Error> {
         let key = Key::Cluster(txn.home());
-        // Epochs do not tell which is newer: the end of this log may never have been committed.
+        // Epochs cannot determine which is newer, because the tail of this log may never have been
+        // committed.
         if let Some(mut cluster) = txn.row::<ClusterState>(&key)? {
             if let Some(token) = &self.admin_token {
                 set_admin_token(&mut cluster, token);
@@ -110,9 +114,10 @@ impl Machine for RecoveringMetaShard {
     }
 }
 
-/// Continues with an old copy of the cluster's state. Nodes know states by their epochs, and rows on their disks by the ids of replicas.
-/// Replicas may have moved since, and their data on the old nodes is deleted. So no node deletes a replica of a shard before the shard's
-/// leader has told where its replicas are.
+/// Resumes from an old copy of the cluster state. Nodes identify states by epoch, and rows on disk
+/// by replica id. Replicas may have moved since the copy was made, and their data on the old nodes
+/// is deleted. Therefore no node deletes a replica until the shard's leader has reported the
+/// current placement.
 pub fn recover(cluster: &mut ClusterState) {
     cluster.epoch += LEAP_DISTANCE_MIN;
     cluster.next_replica += LEAP_DISTANCE_MIN;
@@ -121,11 +126,11 @@ pub fn recover(cluster: &mut ClusterState) {
     }
 }
 
-/// Applies one command to the cluster's state. `now_ms` is shard time.
+/// Applies one command to the cluster state. `now_ms` is shard time.
 pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> Outcome {
     match &command.command {
         Some(Kind::Bootstrap(command)) => bootstrap(cluster, command),
-        // Otherwise a node that joins early would take the plan's place.
+        // Otherwise an early join would preempt the bootstrap plan.
         _ if cluster.epoch == 0 => {
             rejected(Code::Unavailable, "the cluster's plan is not recorded yet")
         }
@@ -155,7 +160,7 @@ fn record_backup(cluster: &mut ClusterState, backup_ms: u64) -> Outcome {
     done(false)
 }
 
-/// If another command came first, the old token has ended, too.
+/// Rotates the admin token. If another rotation won the race, the old token is already revoked.
 fn rotate_admin_token(cluster: &mut ClusterState, change: &RotateAdminToken) -> Outcome {
     let Ok(token) = AdminToken::parse(&change.token) else {
         return rejected(Code::Invalid, "the command has no valid token");
@@ -172,7 +177,7 @@ fn set_admin_token(cluster: &mut ClusterState, token: &AdminToken) {
     cluster.admin_token = token.reveal();
 }
 
-/// Stores the first plan. A later plan changes nothing, and is rejected if it is for another cluster.
+/// Stores the first plan. Later plans are ignored, or rejected if they are for a different cluster.
 fn bootstrap(cluster: &mut ClusterState, command: &Bootstrap) -> Outcome {
     let Some(plan) = &command.plan else {
         return rejected(Code::Invalid, "the command has no plan");

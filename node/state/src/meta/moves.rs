@@ -1,6 +1,6 @@
-//! Moves of replicas. The meta shard orders a move and assigns the new replica's id. The shard's leader carries it out
-//! and reports the end. A shard has at most one move at a time, and never two replicas on one node, except while a
-//! replica is replaced on its own node.
+//! Replica moves. The meta shard schedules a move and assigns the new replica's id; the shard's
+//! leader executes it and reports completion. A shard has at most one move at a time, and never has
+//! two replicas on one node except during an in-place replacement.
 
 use roost_base::types::ReplicaId;
 use roost_proto::storage::{
@@ -33,9 +33,9 @@ pub(super) fn start(cluster: &mut ClusterState, start: &StartMove) -> Outcome {
     move_outcome(to)
 }
 
-/// The shard has a move already. If the command repeats its order, nothing changes. If the command reports that its new
-/// replica has failed, the move continues with another one. If the move adds a copy, that may take the place of a copy without a
-/// vote instead.
+/// Handles a `StartMove` for a shard that already has a move. A duplicate command is a no-op. If
+/// the command reports that the new replica has failed, the move continues with a fresh one. If the
+/// move adds a replica, it may be changed to replace a non-voter instead.
 fn update_existing(cluster: &mut ClusterState, index: usize, start: &StartMove) -> Outcome {
     let current = replicas_mut(cluster, start.shard)
         .cloned()
@@ -85,7 +85,7 @@ fn validate(cluster: &mut ClusterState, start: &StartMove) -> Result<(), (Code, 
     if old.is_none() && start.from != 0 {
         return Err((Code::NotFound, "the shard has no such replica"));
     }
-    // A damaged replica is replaced on its own node, whatever else the node is used for.
+    // A corrupt replica is replaced in place, regardless of the node's state.
     if old.is_some_and(|old| old.node == start.node) {
         return Ok(());
     }
@@ -101,7 +101,8 @@ fn validate(cluster: &mut ClusterState, start: &StartMove) -> Result<(), (Code, 
     }
 }
 
-/// Orders the withdrawal of a move. A move that is finished, or continues with another new replica, is not changed.
+/// Requests cancellation of a move. Does nothing if the move has finished or has switched to
+/// another new replica.
 pub(super) fn cancel(cluster: &mut ClusterState, cancel: &CancelMove) -> Outcome {
     let mut moves = cluster.moves.iter_mut();
     let existing =
@@ -119,8 +120,8 @@ pub(super) fn finish(cluster: &mut ClusterState, finish: &FinishMove) -> Outcome
         let reported = (finish.from, finish.to, finish.was_cancelled);
         (existing.from, existing.to, existing.cancelled) == reported
     };
-    // The move is finished, was never begun, is to be withdrawn since the report, or continues with another new replica. There
-    // is nothing to change.
+    // Nothing to do: the move has finished, never started, was canceled after the report was sent,
+    // or has switched to another new replica.
     let Some(index) = index.filter(|index| matches_report(&cluster.moves[*index])) else {
         return done(false);
     };
@@ -136,7 +137,7 @@ pub(super) fn finish(cluster: &mut ClusterState, finish: &FinishMove) -> Outcome
     done(false)
 }
 
-/// Puts a replica first in its shard's placement. It must be one that votes.
+/// Moves a replica to the front of its shard's placement. The replica must be a voter.
 pub(super) fn prefer_leader(cluster: &mut ClusterState, prefer: &PreferLeader) -> Outcome {
     let replicas = replicas_mut(cluster, prefer.shard);
     let old_index = replicas.and_then(|replicas| {
@@ -155,8 +156,8 @@ pub(super) fn prefer_leader(cluster: &mut ClusterState, prefer: &PreferLeader) -
     }
 }
 
-/// Takes over the replicas of a shard from its leader, after a recovery of the shard or of the meta shard. The planner then adds the
-/// copies that are missing.
+/// Adopts the placement reported by a shard's leader after a recovery of that shard or of the meta
+/// shard. The planner then adds any missing replicas.
 pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms: u64) -> Outcome {
     let mut shards = cluster.placement.iter();
     let Some(before) = shards.find(|existing| existing.shard == recover.shard) else {
@@ -233,7 +234,7 @@ fn replicas_mut(cluster: &mut ClusterState, shard: u32) -> Option<&mut Vec<Repli
     Some(&mut placement.replicas)
 }
 
-/// A replica id that was never used.
+/// Allocates a replica id that has never been used.
 fn allocate_replica_id(cluster: &mut ClusterState) -> u64 {
     let id = cluster.next_replica;
     cluster.next_replica += 1;

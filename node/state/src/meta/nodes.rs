@@ -1,4 +1,4 @@
-//! The nodes of the cluster: they join, change their records and standings, and leave.
+//! Cluster membership: nodes join, update their records, change state, and leave.
 
 use roost_base::types::NodeId;
 use roost_proto::storage::{
@@ -11,10 +11,10 @@ use super::feature_levels;
 use super::queries::{is_lost, member_mut, shard_losing_majority};
 use crate::shard::{done, rejected};
 
-/// What every command hears that would use a lost disk again.
+/// Error message for any command that would reuse a lost disk.
 const DISK_LOST: &str = "this node's disk counts as lost, and is never used again";
 
-/// Adds a node. A node that has joined before only updates its record.
+/// Adds a node. If the node has already joined, only updates its record.
 pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
     let Some(node) = &join.node else {
         return rejected(Code::Invalid, "the command has no node");
@@ -49,7 +49,8 @@ pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
     done(false)
 }
 
-/// What the node would share with another node that is not lost.
+/// Returns an error message if the node's name or peer address is in use by another node that is
+/// not lost.
 fn find_conflict(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static str> {
     let members = cluster.nodes.iter();
     let live = members.filter(|other| other.state() != NodeState::Lost);
@@ -64,8 +65,8 @@ fn find_conflict(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static s
     is_taken.then_some("another node of the cluster has this peer address")
 }
 
-/// Stores what a node of the cluster tells of itself. A node that has joined after the copy was written from which the meta shard was
-/// recovered joins again.
+/// Stores a node's self-reported record. A node that is missing because the meta shard was
+/// recovered from an older copy rejoins.
 pub(super) fn update(cluster: &mut ClusterState, update: &UpdateNode) -> Outcome {
     match &update.node {
         Some(node) if member_mut(cluster, &node.id).is_some() => put_record(cluster, node),
@@ -88,8 +89,9 @@ fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
     done(false)
 }
 
-/// Changes what a node is used for. *Lost* is final: the node's replicas are created again from the others, so its disk may lack
-/// messages and votes. It is rejected if a shard could not do that, unless the command accepts the loss.
+/// Changes a node's state. *Lost* is final: the node's replicas are rebuilt from the others, so its
+/// disk may be missing messages and votes. The change is rejected if any shard could not rebuild
+/// its replica, unless the command accepts the loss.
 pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outcome {
     let state = set.state();
     if state == NodeState::Unspecified {
@@ -121,7 +123,7 @@ pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outco
     done(false)
 }
 
-/// Removes a node for ever that leaves or is lost, once all its replicas have moved away.
+/// Permanently removes a leaving or lost node once all its replicas have moved away.
 pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome {
     let id = &retire.node;
     if cluster.retired.contains(id) {

@@ -1,16 +1,16 @@
-//! What several commands ask of the cluster's state.
+//! Cluster state queries shared by several commands.
 
 use roost_base::types::ShardId;
 use roost_proto::storage::{ClusterState, Member, NodeState, ReplicaPlacement};
 
 use crate::placement::{keeps_majority, voters};
 
-/// The node with this id.
+/// Returns the node with the given id.
 pub(super) fn member_mut<'c>(cluster: &'c mut ClusterState, id: &str) -> Option<&'c mut Member> {
     cluster.nodes.iter_mut().find(|member| has_id(member, id))
 }
 
-/// Whether a node's disk counts as lost.
+/// Whether the node's disk is marked as lost.
 pub(super) fn is_lost(cluster: &ClusterState, id: &str) -> bool {
     let mut lost = cluster.nodes.iter();
     lost.any(|member| member.state() == NodeState::Lost && has_id(member, id))
@@ -20,7 +20,7 @@ fn has_id(member: &Member, id: &str) -> bool {
     member.record.as_ref().is_some_and(|node| node.id == id)
 }
 
-/// Puts a new replica in the place of an old one, or adds it.
+/// Replaces replica `from` with `new`, or appends `new` if there is no such replica.
 pub(super) fn replace_or_add(
     replicas: &mut Vec<ReplicaPlacement>,
     from: u64,
@@ -32,10 +32,10 @@ pub(super) fn replace_or_add(
     }
 }
 
-/// The first shard that would have no majority of voters any more if this node was lost as well.
+/// Returns the first shard that would lose its majority of voters if this node were also lost.
 ///
-/// While a shard has a move, its voters may be those from before or from after it, so both need a majority. A replica that is
-/// replaced on its own node is damaged, and does not count.
+/// During a move, either the old or the new set of voters may be in effect, so both need a
+/// majority. A replica that is being replaced in place is corrupt and does not count.
 pub(super) fn shard_losing_majority(cluster: &ClusterState, node: &str) -> Option<ShardId> {
     let loses_majority = |replicas: &[ReplicaPlacement], corrupt: u64| {
         let is_unavailable = |candidate: &ReplicaPlacement| {

@@ -38,7 +38,7 @@ fn bootstrap_plan(cluster: &str, nodes: u8) -> Plan {
     plan(cluster.to_owned(), nodes, 2, 3, bytes::Bytes::new()).unwrap()
 }
 
-/// The meta shard of a cluster of nodes 1, 2 and so on, with two shards and up to three copies of each.
+/// A meta shard for a cluster with nodes 1, 2, ..., two shards, and up to three replicas per shard.
 struct Meta(MemoryStore);
 
 impl Meta {
@@ -49,7 +49,7 @@ impl Meta {
         meta
     }
 
-    /// Applies one command. Returns its outcome, and the cluster if it changed.
+    /// Applies one command. Returns its outcome, and the cluster state if it changed.
     fn apply(&self, command: Kind) -> (outcome::Outcome, Option<ClusterState>) {
         let command = Some(command);
         let batch = Batch {
@@ -63,13 +63,14 @@ impl Meta {
         (outcome, applied.effects.cluster)
     }
 
-    /// Applies a command that changes the cluster.
+    /// Applies a command and asserts that it changes the cluster state.
     fn apply_changed(&self, command: Kind) -> ClusterState {
         let (outcome, cluster) = self.apply(command);
         cluster.unwrap_or_else(|| panic!("{outcome:?}"))
     }
 
-    /// Applies a command that changes nothing. Returns the code if it is rejected.
+    /// Applies a command and asserts that it changes nothing. Returns the error code if it is
+    /// rejected.
     fn apply_unchanged(&self, command: Kind) -> Option<Code> {
         let (outcome, cluster) = self.apply(command);
         assert_eq!(cluster, None);
@@ -104,7 +105,7 @@ fn retire(seed: u8) -> Kind {
     Kind::RetireNode(RetireNode { node: id(seed) })
 }
 
-/// A move of shard 0.
+/// Starts a move of shard 0.
 fn start(from: u64, to_node: u8) -> Kind {
     Kind::StartMove(StartMove {
         shard: 0,
@@ -129,7 +130,7 @@ fn finish(from: u64, to: u64, cancelled: bool) -> Kind {
     })
 }
 
-/// The replica of shard 0 on a node.
+/// Returns the replica of shard 0 on the given node.
 fn replica_on(cluster: &ClusterState, seed: u8) -> Option<u64> {
     let mut replicas = cluster.placement[0].replicas.iter();
     replicas
@@ -191,7 +192,7 @@ fn join_is_idempotent_and_requires_unique_name_and_address() {
         Some(Code::Invalid),
         "it has no id"
     );
-    // A new node at the address of a lost one.
+    // A new node may reuse the address of a lost one.
     meta.apply_changed(set_state(2, NodeState::Lost));
     assert_eq!(meta.apply_changed(join_as(&same_address)).nodes.len(), 5);
 }
@@ -215,8 +216,8 @@ fn node_updates_its_record() {
     assert_eq!(meta.apply_unchanged(update(&readdressed)), None);
 }
 
-/// Replicas had moved since the copy was written from which the meta shard was recovered, and a node had joined. Nodes deleted the
-/// replicas that this state did not know.
+/// Regression: the meta shard was recovered from a copy that predated several moves and a join.
+/// Nodes then deleted the replicas that were missing from that state.
 #[test]
 fn recovered_meta_shard_learns_placement_from_leaders() {
     let meta = Meta::with_nodes(3);
@@ -307,7 +308,8 @@ fn empty_node_is_retired_permanently() {
     assert_eq!(meta.apply_unchanged(retire(9)), Some(Code::NotFound));
 }
 
-/// `drain` once took "lost" back, `resume` then let the node serve, and its old disk was admitted.
+/// Regression: `drain` cleared the lost state, `resume` then let the node serve, and its old disk
+/// was readmitted.
 #[test]
 fn lost_state_is_final() {
     let meta = Meta::with_nodes(3);
@@ -324,7 +326,8 @@ fn lost_state_is_final() {
     assert_eq!(meta.apply_unchanged(start(from, 2)), Some(Code::Forbidden));
 }
 
-/// Two intact disks were once given up in the same minute, and their shards had no majority any more.
+/// Regression: two intact disks were marked as lost within a minute, and their shards lost their
+/// majority.
 #[test]
 fn losing_majority_requires_accepting_loss() {
     let meta = Meta::with_nodes(3);
@@ -341,7 +344,7 @@ fn losing_majority_requires_accepting_loss() {
     meta.apply_changed(Kind::SetNodeState(accept_loss));
 }
 
-/// Of two copies only the first votes, so the second one may be lost.
+/// With two replicas only the first votes, so the second may be lost.
 #[test]
 fn non_voter_can_be_marked_lost() {
     let meta = Meta::with_nodes(1);
@@ -355,7 +358,8 @@ fn non_voter_can_be_marked_lost() {
     meta.apply_changed(set_state(2, NodeState::Lost));
 }
 
-/// During a move the voters may be the old or the new ones. A replica that is replaced on its own node is damaged.
+/// During a move, either the old or the new voters may be in effect. A replica that is being
+/// replaced in place is corrupt.
 #[test]
 fn majority_check_accounts_for_active_moves() {
     for (to_node, rejected) in [(2, Some(Code::Forbidden)), (4, None)] {
@@ -423,7 +427,7 @@ fn rejects_invalid_moves() {
     );
     meta.apply_changed(set_state(4, NodeState::Drained));
     assert_eq!(meta.apply_unchanged(start(from, 4)), Some(Code::Forbidden));
-    // A damaged replica on a node that gets nothing new is still replaced there.
+    // A corrupt replica is replaced in place even if its node accepts no new replicas.
     meta.apply_changed(set_state(2, NodeState::Drained));
     meta.apply_changed(start(from, 2));
 }
@@ -440,7 +444,8 @@ fn adds_replicas_one_at_a_time() {
     }
 }
 
-/// A copy without a vote dies while a third one is on its way. The third takes its place, because the three would wait for it.
+/// A non-voter dies while a third replica is being added. The third replaces it, because a group of
+/// three would wait for the dead one.
 #[test]
 fn incoming_replica_replaces_failed_non_voter() {
     let meta = Meta::with_nodes(1);
@@ -478,7 +483,8 @@ fn incoming_replica_replaces_failed_non_voter() {
     );
 }
 
-/// A replica is replaced on its own node. The new one fails before it is in place, so the move continues with a third.
+/// During an in-place replacement, the new replica fails before the move finishes, so the move
+/// continues with a third.
 #[test]
 fn failed_replacement_is_replaced_again() {
     let meta = Meta::with_nodes(3);
@@ -488,7 +494,7 @@ fn failed_replacement_is_replaced_again() {
     let cluster = meta.apply_changed(start(second, 2));
     let third = second + 1;
     assert_eq!((cluster.moves[0].from, cluster.moves[0].to), (old, third));
-    // A leader that does not know about the third replica yet reports the second one.
+    // A leader that does not yet know about the third replica reports the second.
     assert_eq!(meta.apply_unchanged(finish(old, second, false)), None);
     let cluster = meta.apply_changed(finish(old, third, false));
     assert_eq!(replica_on(&cluster, 2), Some(third));
@@ -534,7 +540,7 @@ fn preferred_leader_is_listed_first() {
     );
 }
 
-/// Any command about up to six nodes and the first replica ids.
+/// Generates an arbitrary command involving up to six nodes and the lowest replica ids.
 fn any_command() -> impl Strategy<Value = Kind> {
     let (node, replica) = (1_u8..7, 0_u64..14);
     let state = prop_oneof![
@@ -554,8 +560,10 @@ fn any_command() -> impl Strategy<Value = Kind> {
 }
 
 proptest! {
-    /// No id of a replica or node is used twice, no node gets two replicas of a shard, a lost node stays lost, and each shard
-    /// keeps a majority of voters that are not lost, whatever is asked. Method: commands in any order. Between them, the leader sometimes reports the end of the move that is under way.
+    /// For any sequence of commands, replica and node ids are never reused, no node gets two
+    /// replicas of a shard, lost nodes stay lost, and every shard keeps a majority of voters that
+    /// are not lost. Between commands, the leader sometimes reports that the active move has
+    /// finished.
     #[test]
     fn arbitrary_commands_preserve_unique_ids_and_majorities(
         nodes in 1_u8..4,
@@ -595,8 +603,9 @@ proptest! {
     }
 }
 
-/// Regression: a leader finished a move and was replaced. The move was withdrawn, and the next leader removed the new replica.
-/// Then the first report arrived, and the placement had a replica that was no member. Found by the search in `node::moves`.
+/// Regression: a leader finished a move and was replaced. The move was canceled, and the next
+/// leader removed the new replica. The first report then arrived, leaving a non-member in the
+/// placement. Found by the search in `node::moves`.
 #[test]
 fn ignores_report_sent_before_cancellation() {
     let meta = Meta::with_nodes(1);
@@ -607,8 +616,8 @@ fn ignores_report_sent_before_cancellation() {
     assert_eq!(meta.apply_changed(finish(0, to, true)).moves, []);
 }
 
-/// A shard that has lost its majority keeps one replica. Its move ends, the recovery is recorded, and repeating it changes
-/// nothing.
+/// A shard that has lost its majority keeps one replica. Its move is dropped, the recovery is
+/// recorded, and repeating the command is a no-op.
 #[test]
 fn recovered_shard_has_one_replica() {
     let meta = Meta::with_nodes(3);
@@ -648,7 +657,8 @@ fn pauses_and_resumes_moves() {
     assert!(!meta.apply_changed(pause(false)).moves_paused);
 }
 
-/// Regression: a node that joined before the plan was recorded took its place, and the cluster had no shards.
+/// Regression: a node that joined before the plan was recorded preempted it, leaving the cluster
+/// without shards.
 #[test]
 fn rejects_commands_before_bootstrap() {
     let meta = Meta(MemoryStore::new());

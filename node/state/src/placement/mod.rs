@@ -1,7 +1,8 @@
-//! Decides which nodes should hold which shard. Pure: the same nodes always give the same answer, on every node.
+//! Decides which nodes should host each shard. The logic is pure: the same input gives the same
+//! result on every node.
 //!
-//! The planner compares the placement in the meta shard with the nodes that there are, and names what should move. A
-//! shard's committed membership is the fact.
+//! The planner compares the placement in the meta shard with the available nodes and proposes
+//! moves. A shard's committed membership is the source of truth.
 
 pub mod plan;
 pub mod planner;

@@ -1,4 +1,5 @@
-//! The plan of a cluster: everything that its creation decides, in one value that every founding node stores.
+//! The bootstrap plan: every decision made at cluster creation, in a single value that each
+//! bootstrap node stores.
 
 use std::collections::BTreeSet;
 
@@ -8,28 +9,28 @@ use roost_proto::storage::{ClusterState, Member, NodeRecord, NodeState, Plan};
 
 use super::planner::{Node, initial_placement};
 
-/// Why no cluster can be created with these settings.
+/// Reason why a cluster cannot be created with the given settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// Not a power of two, or zero.
+    /// The shard count is zero or not a power of two.
     #[error("cluster.shards is {0}: it must be a power of two")]
     Shards(u32),
-    /// Zero.
+    /// The replication factor is zero.
     #[error("cluster.replication_factor is 0: it must be at least 1")]
     ReplicationFactor,
-    /// No node, or the same node twice.
+    /// The node list is empty or contains duplicates.
     #[error("a cluster is created from one or more nodes, each named once")]
     Nodes,
-    /// A record without a node id.
+    /// A node record has no valid id.
     #[error("a founding node gave no valid node id")]
     NodeId,
 }
 
-/// The plan of a new cluster. The same arguments give the same bytes on every node, in whatever order the nodes are
-/// given.
+/// Builds the plan for a new cluster. The same arguments produce the same bytes on every node,
+/// regardless of the order of `nodes`.
 ///
 /// # Errors
-/// [`PlanError`] names the wrong setting.
+/// Returns a [`PlanError`] that identifies the invalid setting.
 pub fn plan(
     cluster_id: String,
     mut nodes: Vec<NodeRecord>,
@@ -73,7 +74,8 @@ pub fn plan(
     })
 }
 
-/// The state of a cluster that was just created from this plan. Its epoch is 0: the meta shard has not recorded it yet.
+/// Returns the state of a cluster newly created from `plan`. Its epoch is 0 because the meta shard
+/// has not recorded it yet.
 #[must_use]
 pub fn initial_state(plan: &Plan) -> ClusterState {
     let member = |node: &NodeRecord| Member {

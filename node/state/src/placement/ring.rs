@@ -1,8 +1,8 @@
-//! The hash ring: for each shard all nodes in order of preference. The order changes little when a node joins or
-//! leaves.
+//! The consistent hash ring, which ranks all nodes by preference for each shard. The ranking
+//! changes little when a node joins or leaves.
 //!
-//! The `consistent_hash` crate holds the ring. The hash is defined here, as XXH3-64 over explicit bytes, because the
-//! standard library's `Hash` guarantees no stability.
+//! The ring comes from the `consistent_hash` crate. The hash is defined here as XXH3-64 over
+//! explicit bytes, because the standard library's `Hash` is not guaranteed to be stable.
 
 use std::hash::{Hash, Hasher};
 
@@ -11,17 +11,18 @@ use roost_base::types::{NodeId, ShardId};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Points of each node on the ring. Few are enough, because the ring only decides between equally loaded nodes.
+/// Number of ring points per node. A small number suffices because the ring only breaks ties
+/// between equally loaded nodes.
 const VIRTUAL_NODES: u32 = 32;
 
 /// A ring over a set of nodes.
 pub(super) struct Ring(StaticHashRing<'static, NodeKey, (), ExplicitHash>);
 
 impl Ring {
-    /// The order of the nodes and duplicates make no difference.
+    /// Builds a ring. Order and duplicates in `nodes` do not matter.
     pub(super) fn new(nodes: &[NodeId]) -> Self {
         let mut nodes = nodes.to_vec();
-        // The crate also drops duplicates, but then leaves the nodes out of order.
+        // The crate also removes duplicates, but leaves the nodes unsorted when it does.
         nodes.sort_unstable();
         nodes.dedup();
         let nodes = nodes.into_iter().map(|id| {
@@ -31,7 +32,7 @@ impl Ring {
         Self(StaticHashRing::new(ExplicitHash, nodes))
     }
 
-    /// All nodes, each once, the most preferred first.
+    /// Returns every node once, most preferred first.
     pub(super) fn preference(&self, shard: ShardId) -> impl Iterator<Item = NodeId> + '_ {
         self.0
             .calc_candidates(&ShardKey(shard))
@@ -39,11 +40,12 @@ impl Ring {
     }
 }
 
-/// Hashed as `n`, the 16 bytes of the id; a virtual node adds its number (4 bytes, little-endian).
+/// Hashed as `n` followed by the 16 id bytes. A virtual node appends its number (4 bytes,
+/// little-endian).
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct NodeKey(NodeId);
 
-/// Hashed as `s`, the shard's number (4 bytes, little-endian).
+/// Hashed as `s` followed by the shard number (4 bytes, little-endian).
 struct ShardKey(ShardId);
 
 impl Hash for NodeKey {
@@ -78,8 +80,9 @@ impl RingHash for ExplicitHash {
     }
 }
 
-/// The keys write only byte slices, so this collects exactly the bytes that their docs name. They fit without an
-/// allocation: with one, building a large ring takes more than twice as long.
+/// A hasher that buffers its input. The keys write only byte slices, so it sees exactly the
+/// documented bytes. They fit inline; allocating would more than double the time to build a large
+/// ring.
 #[derive(Default)]
 struct BufferedHasher(SmallVec<[u8; 24]>);
 

@@ -1,7 +1,8 @@
-//! Which copies of a shard vote.
+//! Determines which replicas of a shard vote.
 
-/// The copies of a shard that vote, of those that it should have: all of them. Of exactly two only the first votes: if both did,
-/// the shard would stop whenever either node restarts. So the second one cannot lead.
+/// Returns the voters among a shard's intended replicas. All replicas vote, except when there are
+/// exactly two: if both voted, the shard would stall whenever either node restarted. In that case
+/// only the first votes, and the second cannot lead.
 #[must_use]
 pub fn voters<C>(replicas: &[C]) -> &[C] {
     match replicas {
@@ -10,7 +11,8 @@ pub fn voters<C>(replicas: &[C]) -> &[C] {
     }
 }
 
-/// Whether most of the voters among these copies are not lost. Otherwise Raft can neither add nor remove a copy.
+/// Whether a majority of the voters among these replicas is not lost. Without one, Raft cannot add
+/// or remove replicas.
 #[must_use]
 pub fn keeps_majority<C>(replicas: &[C], is_lost: impl Fn(&C) -> bool) -> bool {
     let voters = voters(replicas);

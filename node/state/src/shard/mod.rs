@@ -1,11 +1,13 @@
-//! The replicated state machine of a user shard: queues, devices, chains, receipts, outbox.
+//! The replicated state machine of a user shard: queues, devices, producers, receipts and the
+//! outbox.
 //!
-//! This state machine is pure: the same log gives the same bytes on every replica. It uses no clock, randomness,
-//! network or tasks. The proposer writes the time and the limits into each batch.
+//! The state machine is pure: the same log produces the same bytes on every replica. It uses no
+//! clock, randomness, network or tasks. The proposer records the time and the limits in each batch.
 //!
-//! `machine` dispatches each command to a module, which works on a [`Txn`]. A command that is rejected as a whole changes
-//! nothing. Each command does a bounded amount of work. If work is left, the answer says `more`, a row records the rest
-//! (`Trim`, or a due `Expiry`), and the next command of the same kind continues.
+//! `state_machine` dispatches each command to a module, which operates on a [`Txn`]. A command that
+//! is rejected as a whole changes nothing. Each command does a bounded amount of work. If work
+//! remains, the outcome sets `more`, a row records the remainder (`Trim`, or a due `Expiry`), and
+//! the next command of the same kind resumes it.
 
 mod accounts;
 mod engine;

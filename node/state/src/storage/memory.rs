@@ -1,9 +1,9 @@
-//! A store in memory for tests. It loses unsynced writes on a crash, and can be told to fail.
+//! An in-memory store for tests. It loses unsynced writes on a crash and supports fault injection.
 //!
-//! A handle is one process's view of the disk. [`MemoryStore::crash`] ends that process, so that tasks that outlive
-//! their node in a test can write nothing more, and returns the handle of the next process. Unsynced batches that
-//! survive the crash are *visible* to the next process but durable only after its own first sync, as with a page cache:
-//! a second crash may still lose them.
+//! A handle is one process's view of the disk. [`MemoryStore::crash`] kills that process and
+//! returns the next process's handle, so tasks that outlive their node in a test can no longer
+//! write. Unsynced batches that survive the crash are *visible* to the next process but durable
+//! only after its first sync, as with a page cache, so a second crash may still lose them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
@@ -17,7 +17,7 @@ use super::{Batch, Column, Error, Op, PurgeStats, Read, Rows, Store, StoreUsage}
 
 type Map = BTreeMap<Bytes, Bytes>;
 
-/// See the module.
+/// An in-memory store with simulated crashes.
 #[derive(Clone, Default)]
 pub struct MemoryStore {
     shared: Arc<Shared>,
@@ -33,10 +33,10 @@ struct Shared {
 struct Disk {
     durable: View,
     visible: View,
-    /// Batches that are written but not synced, in order: `visible` is `durable` with these applied.
+    /// Unsynced batches, in order. `visible` equals `durable` with these applied.
     unsynced: Vec<Batch>,
     syncs: u64,
-    /// The process is dead: nothing that it does reaches the disk any more.
+    /// Whether the process has crashed, after which none of its writes reach the disk.
     crashed: bool,
     syncs_blocked: bool,
     syncs_fail: bool,
@@ -44,14 +44,15 @@ struct Disk {
 }
 
 impl MemoryStore {
-    /// An empty store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Kills the process. The first `keep` unsynced batches survive, later ones are lost. This handle and its clones
-    /// fail from now on. Returns the disk as the next process finds it, without the sync faults.
+    /// Simulates a process crash in which only the first `keep` unsynced batches survive. This
+    /// handle and its clones fail from then on. Returns the next process's handle, with sync faults
+    /// cleared.
     #[must_use]
     pub fn crash(&self, keep: usize) -> Self {
         let mut disk = self.shared.disk.lock();
@@ -75,42 +76,43 @@ impl MemoryStore {
         }
     }
 
-    /// The data that survives a crash in any case.
+    /// Returns the data that is guaranteed to survive a crash.
     #[must_use]
     pub fn durable(&self) -> Arc<dyn Read> {
         Arc::new(self.shared.disk.lock().durable.clone())
     }
 
-    /// How many batches a crash now could lose.
+    /// Returns the number of batches that a crash could lose now.
     #[must_use]
     pub fn unsynced(&self) -> usize {
         self.shared.disk.lock().unsynced.len()
     }
 
-    /// How many syncs have succeeded.
+    /// Returns the number of successful syncs.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.shared.disk.lock().syncs
     }
 
-    /// Makes every sync from now on fail, or succeed again.
+    /// Sets whether subsequent syncs fail.
     pub fn fail_syncs(&self, fail: bool) {
         self.shared.disk.lock().syncs_fail = fail;
     }
 
-    /// Makes every sync from now on hang, or releases the syncs that hang.
+    /// Makes subsequent syncs hang, or releases the hanging ones.
     pub fn block_syncs(&self, block: bool) {
         self.shared.disk.lock().syncs_blocked = block;
         self.shared.unblocked.notify_all();
     }
 
-    /// Makes every sync from now on report success without doing anything. A test of durability has to notice this.
+    /// Sets whether subsequent syncs report success without persisting anything. A durability test
+    /// must detect this.
     pub fn skip_syncs(&self, skip: bool) {
         self.shared.disk.lock().syncs_skipped = skip;
     }
 
-    /// Makes reads of this key return a value with one flipped bit, from now on and after every crash, until the key is
-    /// written again.
+    /// Makes reads of this key return a value with one bit flipped, even across crashes, until the
+    /// key is rewritten.
     pub fn flip_bit(&self, column: Column, key: &[u8]) {
         let key = Bytes::copy_from_slice(key);
         let mut disk = self.shared.disk.lock();
@@ -150,7 +152,7 @@ impl Store for MemoryStore {
 
     fn sync(&self) -> Result<(), Error> {
         let mut disk = self.lock_if_alive("syncing")?;
-        // Batches written while a sync hangs are not covered by it.
+        // A sync does not cover batches that are written while it hangs.
         let covered = disk.unsynced.len();
         while disk.syncs_blocked && !disk.crashed {
             self.shared.unblocked.wait(&mut disk);
@@ -162,7 +164,7 @@ impl Store for MemoryStore {
         if disk.syncs_skipped {
             return Ok(());
         }
-        // Another sync may have taken some of these batches.
+        // A concurrent sync may have persisted some of these batches.
         let covered = covered.min(disk.unsynced.len());
         let batches: Vec<Batch> = disk.unsynced.drain(..covered).collect();
         for batch in &batches {
@@ -175,20 +177,20 @@ impl Store for MemoryStore {
         Arc::new(self.shared.disk.lock().visible.clone())
     }
 
-    /// Nothing to do: deleted rows are removed at once.
+    /// Does nothing, because deleted rows are removed immediately.
     fn purge(&self) -> Result<PurgeStats, Error> {
         self.lock_if_alive("reclaiming")
             .map(|_| PurgeStats::default())
     }
 
-    /// This store has no bounds.
+    /// Returns zeros, because this store has no limits.
     fn usage(&self) -> Result<StoreUsage, Error> {
         self.lock_if_alive("measuring")
             .map(|_| StoreUsage::default())
     }
 }
 
-/// Contents at one moment. Cloning shares the maps; the next write to a shared map copies it.
+/// A copy-on-write snapshot of the contents.
 #[derive(Clone, Default)]
 struct View {
     node: Arc<Map>,
@@ -279,7 +281,7 @@ impl Read for View {
     }
 }
 
-/// A scan. It owns its view, so that writes can continue beside it. Each step is one look-up.
+/// A scan iterator. It owns its view, so writes can proceed concurrently. Each step is one lookup.
 struct ViewRows {
     view: View,
     column: Column,
@@ -294,7 +296,7 @@ impl Iterator for ViewRows {
         let (Bound::Included(from) | Bound::Excluded(from)) = &self.next else {
             return None;
         };
-        // `BTreeMap::range` panics on a range that runs backwards.
+        // `BTreeMap::range` panics on an inverted range.
         if *from >= self.end {
             return None;
         }
@@ -436,7 +438,7 @@ mod tests {
         assert_eq!(store.get(Column::State, b"a").unwrap().unwrap(), "value");
     }
 
-    /// A sync that hangs finishes when it is released, and fails when its process dies.
+    /// A blocked sync succeeds when it is released and fails when its process crashes.
     #[expect(
         clippy::disallowed_methods,
         reason = "a blocked sync needs its own thread"

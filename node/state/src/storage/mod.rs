@@ -1,9 +1,10 @@
-//! The store of a node: one ordered key-value store for all of its replicas, with three columns.
+//! A node's store: one ordered key-value store with three columns, shared by all of its replicas.
 //!
-//! The interface is small on purpose (write a batch, sync, read, scan, freeze), because it has two implementations:
-//! `rocks` for real nodes, and `memory` for tests that run a whole cluster in one thread. `memory` loses unsynced
-//! writes on a crash. A write is visible at once, but durable only after [`Store::sync`]. After a crash the store holds
-//! a prefix of all batches, in the order in which they were written. Only the node's `syncer` calls `sync`.
+//! The interface is deliberately small (write a batch, sync, get, scan, snapshot) because it has
+//! two implementations: `rocks` for real nodes, and `memory` for tests that run a whole cluster in
+//! one thread. `memory` loses unsynced writes on a crash. A write is visible immediately but
+//! durable only after [`Store::sync`]. After a crash, the store holds a prefix of all batches in
+//! write order. Only the node's `syncer` calls `sync`.
 
 pub mod keys;
 pub mod memory;
@@ -17,7 +18,7 @@ use bytes::Bytes;
 /// A separate key space within the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Column {
-    /// Facts about the node: its identity, the cluster plan, its replicas.
+    /// Node metadata: its identity, the cluster plan and its replicas.
     Node,
     /// Raft logs and votes of all replicas.
     Log,
@@ -32,11 +33,11 @@ pub enum Op {
     Put(Column, Bytes, Bytes),
     /// Removes a key, if it exists.
     Delete(Column, Bytes),
-    /// Removes all keys of a half-open range.
+    /// Removes all keys in a half-open range.
     DeleteRange(Column, Range<Bytes>),
 }
 
-/// Changes that become visible together and durable together. They are applied in order.
+/// Changes that are applied in order and become visible and durable atomically.
 #[derive(Clone, Debug, Default)]
 pub struct Batch(pub Vec<Op>);
 
@@ -58,16 +59,17 @@ impl Batch {
         self.0.push(Op::Delete(column, key.into()));
     }
 
-    /// Removes all keys of a half-open range.
+    /// Removes all keys in a half-open range.
     pub fn delete_range(&mut self, column: Column, range: Range<Bytes>) {
         self.0.push(Op::DeleteRange(column, range));
     }
 }
 
-/// Why a store operation failed.
+/// A store error.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The device or the engine failed. The process must end, because it is unknown which writes are on disk.
+    /// The disk or the storage engine failed. The process must exit, because it is unknown which
+    /// writes reached the disk.
     #[error(
         "the store failed at {action}: {message}; check the disk and its mount, then start the node again"
     )]
@@ -77,12 +79,13 @@ pub enum Error {
         /// The engine's error message.
         message: String,
     },
-    /// A value does not match its checksum. Such a row is never returned, and never removed as garbage.
+    /// A value does not match its checksum. Such a row is never returned and never
+    /// garbage-collected.
     #[error("damaged {what}: {detail}; the replica stops and has to be renewed")]
     Corrupt {
         /// The kind of row, never its content.
         what: &'static str,
-        /// What is wrong with the row.
+        /// Description of the corruption.
         detail: String,
     },
     /// The row was written by a newer version of Roost.
@@ -90,11 +93,11 @@ pub enum Error {
         "{what} has format version {version}, and this node knows up to {known}; run a newer roost"
     )]
     UnknownFormat {
-        /// Which kind of row.
+        /// The kind of row.
         what: &'static str,
         /// The version found on disk.
         version: u32,
-        /// The newest version that this build knows.
+        /// The newest version that this build supports.
         known: u32,
     },
 }
@@ -102,11 +105,11 @@ pub enum Error {
 /// An iterator over rows in key order.
 pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Error>> + Send + 'a>;
 
-/// Up to this many numbered rows are read one by one. For more rows one iterator costs less: it keeps its position in
-/// each file.
+/// Maximum number of numbered rows that are read with point lookups. Beyond it an iterator is
+/// cheaper, because it keeps its position in each file.
 pub const POINT_LOOKUPS_MAX: u64 = 16;
 
-/// Rows of the state column whose keys differ only by a number, in the order of that number.
+/// Reads rows of the state column whose keys differ only by a number, in numeric order.
 pub fn read_numbered<'a>(
     read: &'a dyn Read,
     numbers: Range<u64>,
@@ -122,78 +125,85 @@ pub fn read_numbered<'a>(
     }))
 }
 
-/// Reading, from the live store or from a frozen view of it.
+/// Read access to the live store or a snapshot of it.
 pub trait Read: Send + Sync {
-    /// The value of a key.
+    /// Returns the value of a key.
     ///
     /// # Errors
-    /// [`Error::Io`] and, where the engine's own checksums fail, [`Error::Corrupt`].
+    /// [`Error::Io`] if the read fails, or [`Error::Corrupt`] if the engine's own checksum does not
+    /// match.
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
-    /// The values of many keys. The keys must ascend, so that an engine can look up all of them in one pass.
+    /// Returns the values of several keys. The keys must be in ascending order, so that the engine
+    /// can look them up in one pass.
     ///
     /// # Errors
-    /// As [`Read::get`], for any of them.
+    /// Fails if [`Read::get`] would fail for any of the keys.
     fn get_many(&self, column: Column, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>, Error> {
         keys.iter().map(|key| self.get(column, key)).collect()
     }
 
-    /// All rows of a half-open range, in ascending order. Keys outside of the range are not read.
+    /// Iterates over a half-open range in ascending order. Keys outside the range are not read.
     fn scan(&self, column: Column, range: Range<Bytes>) -> Rows<'_>;
 }
 
-/// What one [`Store::reclaim`] did.
+/// Statistics of one [`Store::purge`] call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PurgeStats {
-    /// Ranges whose deleted rows are in no file any more.
+    /// Number of ranges whose deleted rows are no longer in any file.
     pub ranges: usize,
-    /// Ranges that must wait: a frozen view is older than their deletion, or still reads the files that hold them.
+    /// Number of ranges that were deferred because a snapshot predates their deletion or still
+    /// reads the files that hold them.
     pub deferred: usize,
-    /// Bytes of the new table files that remain after reclaiming.
+    /// Size of the new table files that remain after the purge.
     pub rewritten_bytes: u64,
 }
 
-/// How much of each bound of the store is used. All values are 0 for a store without bounds.
+/// Usage of the store's limited resources. All values are 0 for a store without limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreUsage {
     /// Bytes of table file blocks cached in memory.
     pub block_cache_bytes: u64,
-    /// Bytes of memory for writes that are not yet in a table file, over all columns.
+    /// Bytes of memory used by writes that are not yet in a table file, across all columns.
     pub write_buffer_bytes: u64,
-    /// Bytes of all files of the write-ahead log.
+    /// Total size of the write-ahead log files.
     pub wal_bytes: u64,
-    /// Ranges whose deleted rows may be in files.
+    /// Number of ranges whose deleted rows may still be in files.
     pub deleted_ranges: usize,
 }
 
 /// The store of one node.
 pub trait Store: Read + 'static {
-    /// Makes a batch visible, completely or not at all. The batch is durable after the next [`Store::sync`].
+    /// Writes a batch atomically. It is durable after the next [`Store::sync`].
     ///
     /// # Errors
-    /// [`Error::Io`].
+    /// [`Error::Io`] if the write fails.
     fn write(&self, batch: Batch) -> Result<(), Error>;
 
-    /// Makes every batch written before this call durable. Blocks.
+    /// Blocks until every batch written before this call is durable.
     ///
     /// # Errors
-    /// [`Error::Io`]: it is unknown which writes are on disk, and the process must end.
+    /// [`Error::Io`] if the sync fails. It is then unknown which writes reached the disk, and the
+    /// process must exit.
     fn sync(&self) -> Result<(), Error>;
 
-    /// A view that later writes do not change. It keeps deleted rows on disk, so hold it only for a bounded time.
+    /// Returns a snapshot that later writes do not affect. It pins deleted rows on disk, so hold it
+    /// only for a bounded time.
     fn snapshot(&self) -> Arc<dyn Read>;
 
-    /// Removes deleted messages from every file, including the write-ahead log (contract C5): queue entries, and ranges
-    /// of any rows. Rows that a frozen view may still read wait for the next call. The cost depends on the deleted
-    /// rows, not on the size of the store. Blocks for a long time: call it from a separate thread.
+    /// Purges deleted messages (queue entries, and ranges of any rows) from every file, including
+    /// the write-ahead log (contract C5). Rows that a snapshot may still read are deferred to the
+    /// next call. The cost depends on the deleted rows, not on the size of the store. Blocks for a
+    /// long time, so call it from a separate thread.
     ///
     /// # Errors
-    /// [`Error::Io`].
+    /// [`Error::Io`] if the disk or the engine fails.
     fn purge(&self) -> Result<PurgeStats, Error>;
 
-    /// How much of each bound is used, for metrics. Reads file metadata, and so may block as long as the disk hangs.
+    /// Returns the store's resource usage, for metrics. Reads file metadata, so it may block while
+    /// the disk is stalled.
     ///
     /// # Errors
-    /// [`Error::Io`].
+    /// [`Error::Io`] if the disk or the engine fails.
     fn usage(&self) -> Result<StoreUsage, Error>;
 }

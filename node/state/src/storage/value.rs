@@ -1,8 +1,8 @@
-//! The format of every value: a version byte, the payload, and a checksum over key, version and payload.
+//! The value format: a version byte, the payload, and a checksum over the key, version and payload.
 //!
-//! The key is part of the checksum, so a value that is found under another key is rejected like any other damage. The
-//! first byte and the last four keep their meaning in every future version, so that a value of a newer version can be
-//! told apart from a damaged value.
+//! Because the checksum covers the key, a value found under the wrong key is rejected as corrupt.
+//! The first byte and the last four keep their meaning in all future versions, so that a newer
+//! format can be distinguished from corruption.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message;
@@ -12,7 +12,7 @@ use roost_base::failpoints::Failpoint;
 use super::keys::Key;
 use super::{Error, Read};
 
-/// The format that this build writes, and the newest it reads.
+/// The format version that this build writes, and the newest that it reads.
 pub const VERSION: u8 = 1;
 
 const VERSION_BYTES: usize = 1;
@@ -28,17 +28,17 @@ pub fn encode(key: &[u8], message: &impl Message) -> Bytes {
     })
 }
 
-/// Decodes the message in a key's value. Its byte fields are slices of `value`, not copies.
+/// Decodes a key's value as a message. Its byte fields are slices of `value`, not copies.
 ///
 /// # Errors
-/// [`Error::Corrupt`] if the checksum fails or the payload is no such message, [`Error::UnknownFormat`] if a newer
-/// version wrote it.
+/// [`Error::Corrupt`] if the checksum does not match or the payload is not a valid `M`;
+/// [`Error::UnknownFormat`] if a newer version wrote the value.
 pub fn decode<M: Message + Default>(
     row_kind: &'static str,
     key: &[u8],
     value: Bytes,
 ) -> Result<M, Error> {
-    // The decoder's error names fields of the schema, never their content.
+    // Decode errors mention only field names, never their content.
     M::decode(decode_raw(row_kind, key, value)?)
         .map_err(|error| corrupt(row_kind, error.to_string()))
 }
@@ -46,7 +46,7 @@ pub fn decode<M: Message + Default>(
 /// Reads a key and decodes its value.
 ///
 /// # Errors
-/// As [`Read::get`] and [`decode`].
+/// Returns the errors of [`Read::get`] and [`decode`].
 pub fn get<M: Message + Default>(
     store: &(impl Read + ?Sized),
     key: &Key<'_>,
@@ -58,16 +58,17 @@ pub fn get<M: Message + Default>(
         .transpose()
 }
 
-/// Encodes a payload that is not protobuf as the value of a key.
+/// Encodes a non-protobuf payload as the value of a key.
 #[must_use]
 pub fn encode_raw(key: &[u8], payload: &[u8]) -> Bytes {
     write(key, payload.len(), |value| value.put_slice(payload))
 }
 
-/// The payload in a key's value, as a slice of it.
+/// Verifies a key's value and returns its payload as a slice.
 ///
 /// # Errors
-/// [`Error::Corrupt`] if the checksum fails, [`Error::UnknownFormat`] if a newer version wrote it.
+/// [`Error::Corrupt`] if the checksum does not match; [`Error::UnknownFormat`] if a newer version
+/// wrote the value.
 pub fn decode_raw(row_kind: &'static str, key: &[u8], value: Bytes) -> Result<Bytes, Error> {
     let payload_end = value.len().checked_sub(CHECKSUM_BYTES);
     let Some(payload_end) = payload_end.filter(|&end| end >= VERSION_BYTES) else {
@@ -121,7 +122,7 @@ mod tests {
         matches!(result, Err(Error::Corrupt { .. }))
     }
 
-    /// Golden bytes: the format on disk must not change by accident.
+    /// Golden bytes that guard against accidental changes to the on-disk format.
     #[test]
     fn layout_is_version_payload_checksum() {
         let value = encode_raw(b"key", b"payload");
@@ -131,7 +132,7 @@ mod tests {
             u32::from_be_bytes(value[8..].try_into().unwrap()),
             crc32c::crc32c(b"key\x01payload")
         );
-        // RFC 3720 gives this checksum for 32 zero bytes. It shows that the polynomial is right.
+        // The RFC 3720 test vector for 32 zero bytes confirms the polynomial.
         assert_eq!(crc32c::crc32c(&[0; 32]), 0x8a91_36aa);
     }
 

@@ -4,12 +4,12 @@ use roost_proto::v1::Status;
 
 use super::harness::*;
 
-/// The numbers have no common prefix: table files shorten a key that begins like the one before it.
+/// The two phone numbers share no prefix, because table files prefix-compress adjacent keys.
 pub const ANN: &str = "+4915112345678";
 pub const BOB: &str = "+33698765432";
 
-/// Ann and Bob exchange messages and fetch all but one in each direction. Then Ann's account is removed. `pause` is called
-/// after each step.
+/// Has Ann and Bob exchange messages and fetch all but one in each direction, then removes Ann's
+/// account. Calls `after_step` after each step.
 pub fn remove_ann(shard: &mut Shard, after_step: &mut impl FnMut(&Shard)) {
     let mut step = |shard: &mut Shard, command| {
         let outcome = shard.apply_one(command);
@@ -36,7 +36,7 @@ pub fn remove_ann(shard: &mut Shard, after_step: &mut impl FnMut(&Shard)) {
     step(shard, remove_account(ANN));
 }
 
-/// Bob fetches what Ann has left for him.
+/// Has Bob fetch the remaining messages and receipts from Ann.
 pub fn fetch_remaining(shard: &mut Shard) {
     shard.relay_outbox();
     assert_eq!(shard.ack(BOB, 1, 3), Ok((3, false)));

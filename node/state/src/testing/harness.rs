@@ -1,4 +1,4 @@
-//! A shard on a store in memory, and short functions that build commands.
+//! A shard on an in-memory store, and helpers that build commands.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -17,7 +17,7 @@ pub const HOME: Home = Home {
     replica: ReplicaId(7),
     generation: 1,
 };
-/// A Tuesday noon.
+/// Noon on 2024-10-04 (UTC).
 pub const NOON_MS: u64 = 20_000 * 86_400_000 + 43_200_000;
 pub const DAY_MS: u64 = 86_400_000;
 pub const TTL_MS: u64 = 30 * DAY_MS;
@@ -28,15 +28,15 @@ pub struct Shard {
     pub machine: UserShard,
     pub limits: Limits,
     pub now_ms: u64,
-    /// How far `now_ms` is ahead of the time that clients are told.
+    /// Offset of `now_ms` ahead of the time reported to clients.
     pub ahead_ms: u64,
     pub effects: Effects,
-    /// A store on disk that gets the same writes.
+    /// An optional on-disk store that mirrors all writes.
     pub disk: Option<std::sync::Arc<dyn Store>>,
 }
 
 impl Shard {
-    /// The only shard, with Alice (one device) and Bob (one device).
+    /// Creates a single shard on which Alice and Bob have one device each.
     pub fn new() -> Self {
         let mut shard = Self::empty();
         shard.add("alice", "phone");
@@ -100,7 +100,7 @@ impl Shard {
         }
     }
 
-    /// Sends one message and gives its status, or the rejection's code.
+    /// Sends one message and returns its status or the rejection code.
     pub fn send_one(&mut self, from: &str, to: &str, item: SendItem) -> Result<Status, Code> {
         let send = Send {
             from: from.into(),
@@ -120,7 +120,7 @@ impl Shard {
         }
     }
 
-    /// Applies a command that is answered with `Done` or a rejection.
+    /// Applies a command whose outcome is `Done` or a rejection.
     pub fn execute(&mut self, command: command::Command) -> Result<bool, Code> {
         match self.apply_one(command) {
             outcome::Outcome::Done(done) => Ok(done.more),
@@ -129,13 +129,14 @@ impl Shard {
         }
     }
 
-    /// Delivers all outbox rows to this same shard, as the leader's pumps do.
+    /// Delivers all outbox rows back to this shard, as the leader's outbox relays would.
     pub fn relay_outbox(&mut self) {
         self.forward(ShardId(0));
         self.forward(ShardId(0).copy_outbox());
     }
 
-    /// As [`Shard::pump`], until nothing is left. Returns the bytes of all rows on their way.
+    /// Calls [`Shard::relay_outbox`] until the outbox is empty. Returns the total size of the
+    /// relayed rows.
     pub fn drain_outbox(&mut self) -> usize {
         let mut bytes = 0;
         loop {
@@ -151,7 +152,7 @@ impl Shard {
         }
     }
 
-    /// Does the jobs that are due, as the leader does.
+    /// Runs the due jobs, as the leader would.
     pub fn run_jobs(&mut self) {
         let due = self.reader().due_jobs(self.now_ms, None, 99).unwrap();
         let jobs = due.into_iter().map(|(id, _)| id).collect();
@@ -172,7 +173,7 @@ impl Shard {
         assert_eq!(self.execute(command::Command::OutboxTrim(trim)), Ok(false));
     }
 
-    /// Lets time pass while the shard has a leader, which proposes a batch now and then.
+    /// Advances time as if the shard had a leader that proposes a batch periodically.
     pub fn advance_days(&mut self, days: u64) {
         for _ in 0..days {
             self.now_ms += DAY_MS;
@@ -180,7 +181,7 @@ impl Shard {
         }
     }
 
-    /// Sweeps until nothing is left.
+    /// Runs the dedup sweep to completion.
     pub fn sweep(&mut self) {
         while self.execute(command::Command::SweepIds(SweepIds {})) == Ok(true) {}
     }
@@ -190,7 +191,7 @@ impl Shard {
         read.unwrap().receipts
     }
 
-    /// The receipts that wait in the outbox.
+    /// Returns the receipts that are pending in the outbox.
     pub fn outbox(&self) -> Vec<(u64, OutboxItem)> {
         self.outbox_of(ShardId(0))
     }
@@ -216,7 +217,7 @@ impl Shard {
         slice.entries.into_iter().map(|(seq, _)| seq).collect()
     }
 
-    /// The store as it is now.
+    /// Returns a copy of the current store.
     pub fn snapshot(&self) -> MemoryStore {
         let store = MemoryStore::new();
         let mut rows = Writes::default();
@@ -227,13 +228,14 @@ impl Shard {
         store
     }
 
-    /// All commands since `left` are lost with most replicas, and the shard is recovered.
+    /// Simulates a recovery in which all commands since `snapshot` are lost with the majority of
+    /// replicas.
     pub fn recover_from(&mut self, snapshot: MemoryStore) {
         self.store = snapshot;
         self.renumber();
     }
 
-    /// What a recovery does.
+    /// Renumbers the shard, as a recovery does.
     pub fn renumber(&mut self) {
         self.apply_leap(Leap::recovery(0));
     }
@@ -260,7 +262,7 @@ impl Shard {
     }
 }
 
-/// Outbox rows as their destination gets them.
+/// Builds the command that delivers outbox rows to their destination.
 pub fn inbound(outbox: ShardId, rows: Vec<(u64, OutboxItem)>) -> command::Command {
     let items = rows.into_iter().map(|(number, item)| InboundItem {
         number,
@@ -289,7 +291,7 @@ pub fn limits() -> Limits {
     }
 }
 
-/// The n-th message of chain 1, with id `m<n>`.
+/// Returns the n-th message of producer 1, with id `m<n>`.
 pub fn item(position: u64) -> SendItem {
     SendItem {
         id: format!("m{position}"),
@@ -353,7 +355,7 @@ pub fn in_group(group: &str, by: &str, action: change_group::Action) -> command:
     })
 }
 
-/// Creates a group with the name "Friends".
+/// Builds a command that creates a group named "Friends".
 pub fn create_group(group: &str, by: &str, add: &[&str]) -> command::Command {
     let edit = GroupEdit {
         name: "Friends".into(),
@@ -363,7 +365,7 @@ pub fn create_group(group: &str, by: &str, add: &[&str]) -> command::Command {
     in_group(group, by, change_group::Action::Create(edit))
 }
 
-/// A read mark of a member: up to `seq` in the member's queue, and up to `place` in [`GROUP`].
+/// Builds a member's read mark, up to `seq` in the member's queue and `group_seq` in [`GROUP`].
 pub fn read_in_group(user: &str, seq: u64, group_seq: u64) -> command::Command {
     command::Command::Read(Read {
         user: user.into(),

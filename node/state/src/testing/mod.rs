@@ -1,4 +1,4 @@
-//! Test fixtures, also for the crates above this one (feature `test-util`).
+//! Test fixtures, also available to dependent crates through the `test-util` feature.
 
 #![allow(clippy::new_without_default, clippy::unwrap_used, missing_docs)]
 
@@ -20,26 +20,26 @@ pub fn count_instructions<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Returns the seed of this test run, for randomized tests that do not use proptest. It is 0
-/// unless the environment overrides it, as `cargo xtask test --full` does.
+/// Returns the seed of this test run, for randomized tests that do not use proptest. It is 0 unless
+/// the environment overrides it, as `cargo xtask test --full` does.
 #[expect(clippy::disallowed_methods, reason = "only tests call this")]
 pub fn seed() -> u64 {
     std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| seed.parse().expect("a numeric seed"))
 }
 
-/// Goal: property tests never draw a seed of their own, which would make a run unrepeatable.
+/// Property tests never generate their own seed, which would make runs irreproducible.
 #[test]
 fn property_tests_use_fixed_seed() {
     use proptest::test_runner::{Config, RngSeed};
     assert_eq!(Config::default().rng_seed, RngSeed::Fixed(seed()));
 }
 
-/// A node by its number.
+/// Returns a fixed node id for a number.
 pub fn node(number: u8) -> NodeId {
     NodeId::from_random([number; 16])
 }
 
-/// Limits that no test reaches.
+/// Returns limits that no test reaches.
 pub fn limits() -> Limits {
     Limits {
         queue_entries_max: 1_000,
@@ -57,7 +57,7 @@ pub fn limits() -> Limits {
     }
 }
 
-/// Adds a user's device.
+/// Builds a command that adds a device for a user.
 pub fn add(user: &str) -> command::Command {
     command::Command::AddDevice(AddDevice {
         user: user.to_owned(),
@@ -67,7 +67,8 @@ pub fn add(user: &str) -> command::Command {
     })
 }
 
-/// Messages of 10 bytes from Alice's first device, at these positions of chain 1.
+/// Builds a command that sends 10-byte messages from Alice's first device, at these positions of
+/// producer 1.
 pub fn messages(to: &str, positions: std::ops::RangeInclusive<u64>) -> command::Command {
     let items = positions.map(|position| SendItem {
         id: format!("m{position}"),

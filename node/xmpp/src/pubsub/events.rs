@@ -1,7 +1,7 @@
-//! Events: the messages that tell a client what others have published (XEP-0163, section 4).
+//! Event messages, which notify a client of what other users have published (XEP-0163, section 4).
 //!
-//! The user does not pay for these reads. They concern only contacts, and those could otherwise
-//! spend the user's budget by publishing.
+//! These reads do not count against the user's rate limit. They involve only contacts, who could
+//! otherwise exhaust the user's budget by publishing.
 
 use roost_base::types::UserId;
 use roost_messaging::accounts::Identity;
@@ -16,7 +16,8 @@ use crate::context::{Xmpp, accounts};
 use crate::ns;
 use crate::xml::Element;
 
-/// The newest items of these topics, for a client that is interested in them and was away.
+/// Returns events with the latest item of each topic, for an interested client that has been
+/// offline.
 pub(crate) async fn latest_item_events(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -58,7 +59,7 @@ pub(crate) async fn latest_item_events(
         .collect()
 }
 
-/// What a client is told of news that it is interested in.
+/// Returns the messages for a pubsub event that the client is interested in.
 pub(crate) async fn translate_event(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -117,7 +118,7 @@ pub(crate) fn items_event(
     event_message(xmpp, publisher, items)
 }
 
-/// The stream adds the recipient.
+/// Wraps `content` in an event message. The stream adds the recipient.
 pub(crate) fn event_message(xmpp: &Xmpp, publisher: &UserId, content: Element) -> Element {
     Element::new(ns::CLIENT, "message")
         .with("type", "headline")
@@ -126,7 +127,8 @@ pub(crate) fn event_message(xmpp: &Xmpp, publisher: &UserId, content: Element) -
         .with_child(Element::new(ns::PUBSUB_EVENT, "event").with_child(content))
 }
 
-/// The topics that a client wants to hear of, from what it says about itself (XEP-0163, section 4.2).
+/// Extracts the topics that a client wants notifications for from its advertised features
+/// (XEP-0163, section 4.2).
 pub(crate) fn parse_interests(disco_info: &Element) -> Vec<String> {
     let features = disco_info
         .children()
@@ -135,7 +137,7 @@ pub(crate) fn parse_interests(disco_info: &Element) -> Vec<String> {
     topics.take(INTERESTS_MAX).map(str::to_owned).collect()
 }
 
-/// Topics that one client may hear of.
+/// Maximum number of topics that one client can receive notifications for.
 const INTERESTS_MAX: usize = 32;
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! What users publish for the clients of others (XEP-0163, a part of XEP-0060), such as the keys of OMEMO. Rooms that a user has
-//! joined (XEP-0402) are published for the own clients only.
+//! Personal eventing (XEP-0163, a subset of XEP-0060): items that users publish for other users'
+//! clients, such as OMEMO keys. A user's room bookmarks (XEP-0402) are visible only to their own
+//! clients.
 
 mod events;
 mod options;
@@ -22,13 +23,13 @@ use crate::context::{Failure, Xmpp, accounts, resolve_user, to_failure};
 use crate::xml::Element;
 use crate::{messages, muc, ns, xml};
 
-/// Topics of this server itself begin like this. Clients do not see them.
+/// Prefix of the server's internal topics, which are hidden from clients.
 const INTERNAL_PREFIX: &str = "roost:";
 
-/// The topic of private elements.
+/// Topic for private XML storage.
 const PRIVATE_TOPIC: &str = "roost:private";
 
-/// A question about what somebody publishes.
+/// An iq request about a user's published items.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PubsubRequest {
     Publish {
@@ -37,25 +38,25 @@ pub(super) enum PubsubRequest {
         /// The options that the client expects the topic to have.
         options: Option<Element>,
     },
-    /// Delete this item of a topic, or without an item the topic.
+    /// Deletes an item from a topic, or the whole topic if no item is given.
     Retract(String, Option<String>),
     Items {
-        /// The address of the publisher.
+        /// The publisher's JID.
         publisher: String,
         topic: String,
         ids: Vec<String>,
         items_max: u32,
     },
-    /// The topics of the publisher with this address.
+    /// Lists the topics of the publisher with this JID.
     Topics(String),
     Options(String),
     SetOptions(String, Element),
-    /// The user's private element with the name of this one (XEP-0049).
+    /// Gets the user's private element with the same name as this one (XEP-0049).
     Private(Element),
     SetPrivate(Element),
 }
 
-/// Reads a question to the publisher `of`. `None` if it is not supported.
+/// Parses a request to `publisher`. Returns `None` if it is not supported.
 pub(super) fn parse(payload: &Element, is_own: bool, publisher: &str) -> Option<PubsubRequest> {
     let action = payload.children().next()?;
     let topic = action.attribute("node").unwrap_or_default().to_owned();
@@ -101,7 +102,7 @@ pub(super) fn parse(payload: &Element, is_own: bool, publisher: &str) -> Option<
     is_own.then_some(request)
 }
 
-/// Carries a question out, and returns the content of the answer.
+/// Handles a request and returns the response payload.
 pub(super) async fn handle(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -117,7 +118,7 @@ pub(super) async fn handle(
             .await
             .map(Some),
         PubsubRequest::Retract(topic, Some(room)) if topic == ns::BOOKMARKS => {
-            // Removing the bookmark of a group means leaving the group.
+            // Removing a group's bookmark leaves the group.
             let group = resolve_user(xmpp, &room)?;
             let change = ChangeGroupRequest {
                 remove: vec![caller.user.to_string()],
@@ -209,7 +210,7 @@ async fn list_topics(
     Ok(Element::new(ns::DISCO_ITEMS, "query").with_children(items))
 }
 
-/// The bookmarks that the user has published, and those of all other groups.
+/// Returns the user's published bookmarks, plus one for each of their other groups.
 async fn load_bookmarks(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -230,10 +231,10 @@ async fn load_bookmarks(
     Ok(existing)
 }
 
-/// The namespace of bookmarks in the older format (XEP-0048).
+/// Namespace of legacy bookmarks (XEP-0048).
 const LEGACY_BOOKMARKS: &str = "storage:bookmarks";
 
-/// The same rooms in the older format.
+/// Adds the user's rooms to their stored legacy bookmarks.
 async fn legacy_bookmarks(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -256,7 +257,8 @@ async fn legacy_bookmarks(
     Ok(Element::new(ns::PRIVATE, "query").with_child(storage))
 }
 
-/// The user's private element with the name of `wanted`, which is empty if nothing is stored (XEP-0049, section 2).
+/// Returns the user's private element with the same name as `requested`. It is empty if nothing is
+/// stored (XEP-0049, section 2).
 async fn load_private(
     accounts: &Accounts,
     caller: &Identity,
@@ -345,7 +347,7 @@ async fn publish(
             let existing = load_options(accounts, caller, &topic).await?;
             let requested = parse_options(&form, existing.unwrap_or(TOPIC_DEFAULT))?;
             if existing.is_some_and(|existing| existing != requested) {
-                let reason = "the topic has other options";
+                let reason = "the topic has different options";
                 return Err((messages::PRECONDITION_NOT_MET, reason.to_owned()));
             }
             Some(requested)
@@ -364,7 +366,7 @@ async fn publish(
     Ok(response)
 }
 
-/// The items of a topic that the caller may read.
+/// Returns the items of a topic that the caller may read.
 async fn load_items(
     accounts: &Accounts,
     caller: &Identity,
@@ -392,7 +394,8 @@ async fn load_items(
         .ok_or_else(|| topic_not_found(topic))
 }
 
-/// When a user was last seen, in milliseconds since the Unix epoch; 0 if the caller may not know it.
+/// Returns a user's last-seen time in milliseconds since the Unix epoch, or 0 if it is hidden from
+/// the caller.
 pub(super) async fn last_seen_ms(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -444,7 +447,7 @@ async fn load_options(
 }
 
 fn topic_not_found(topic: &str) -> Failure {
-    ("item-not-found", format!("{topic} is not there"))
+    ("item-not-found", format!("{topic} does not exist"))
 }
 
 #[cfg(test)]
@@ -466,7 +469,8 @@ mod tests {
         <field var='pubsub#max_items'><value>max</value></field>\
         <field var='pubsub#send_last_published_item'><value>never</value></field></x></publish-options>";
 
-    /// Goal: what OMEMO and bookmarks ask for is understood, and other clients read what was set.
+    /// The publish options that OMEMO and bookmarks use are parsed, and round-trip through the
+    /// configuration form.
     #[test]
     fn parses_publish_with_options() {
         let publish =
@@ -477,7 +481,7 @@ mod tests {
             options,
         }) = parse_request(ns::PUBSUB, &publish)
         else {
-            panic!("not understood");
+            panic!("expected a publish request");
         };
         assert_eq!(
             (&*topic, item.unwrap().attribute("id")),

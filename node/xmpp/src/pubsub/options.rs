@@ -1,4 +1,4 @@
-//! The options of a topic, as forms.
+//! Converts topic options to and from data forms.
 
 use roost_proto::storage::{Access, TopicOptions};
 use roost_state::shard::ITEMS_MAX;
@@ -11,7 +11,8 @@ const ACCESS_MODEL: &str = "pubsub#access_model";
 const MAX_ITEMS_FIELD: &str = "pubsub#max_items";
 const SEND_LAST_ITEM: &str = "pubsub#send_last_published_item";
 
-/// The options that a form asks for (XEP-0060, section 16.4.4). Fields that this server does not know are ignored.
+/// Applies the fields of a form to `options` (XEP-0060, section 16.4.4). Unknown fields are
+/// ignored.
 pub(super) fn parse_options(
     form: &Element,
     mut options: TopicOptions,
@@ -24,7 +25,7 @@ pub(super) fn parse_options(
                     "presence" => Access::Contacts,
                     "whitelist" => Access::Owner,
                     _ => {
-                        let reason = "topics are open, for contacts, or for the owner";
+                        let reason = "the access model must be open, presence or whitelist";
                         return Err(("not-acceptable", reason.to_owned()));
                     }
                 }
@@ -40,7 +41,7 @@ pub(super) fn parse_options(
     Ok(options)
 }
 
-/// The form that shows the options of a topic.
+/// Builds the configuration form for a topic's options.
 pub(super) fn form(options: TopicOptions) -> Element {
     let access = match options.access() {
         Access::Public => "open",

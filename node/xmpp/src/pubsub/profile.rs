@@ -1,5 +1,5 @@
-//! Names and pictures. For clients they are topics (XEP-0172 and 0084), but they are kept in the user's profile, so that native
-//! clients and vCards show the same.
+//! Nicknames and avatars. XMPP clients see them as topics (XEP-0172 and 0084), but they are stored
+//! in the user's profile, so that native clients and vCards show the same data.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,10 +19,10 @@ const NICK: &str = "http://jabber.org/protocol/nick";
 const AVATAR_DATA: &str = "urn:xmpp:avatar:data";
 const AVATAR_METADATA: &str = "urn:xmpp:avatar:metadata";
 
-/// The topics whose clients are told when a profile changes.
+/// Topics whose subscribers are notified when a profile changes.
 pub(super) const NOTIFY_TOPICS: [&str; 2] = [NICK, AVATAR_METADATA];
 
-/// Whether the items of a topic are parts of the user's profile.
+/// Whether a topic is backed by the user's profile.
 pub(super) fn is_profile_topic(topic: &str) -> bool {
     [NICK, AVATAR_DATA, AVATAR_METADATA].contains(&topic)
 }
@@ -32,7 +32,8 @@ pub(super) async fn load_own(accounts: &Accounts, caller: &Identity) -> Result<P
     profile.map_err(to_failure)
 }
 
-/// Takes a name, a picture, or what the client says about the picture, into the user's profile. `options` say who may see it.
+/// Stores a nickname, an avatar or avatar metadata in the user's profile. `options` control its
+/// visibility.
 pub(super) async fn publish(
     accounts: &Accounts,
     caller: &Identity,
@@ -48,9 +49,9 @@ pub(super) async fn publish(
         NICK => profile.name = payload.text(),
         AVATAR_DATA => {
             let text: String = payload.text().split_whitespace().collect();
-            let invalid = |_| ("bad-request", "the picture is no base64".to_owned());
+            let invalid = |_| ("bad-request", "the avatar is not valid base64".to_owned());
             profile.avatar = STANDARD.decode(text).map_err(invalid)?.into();
-            // Contacts are told of the picture when the client says what it is.
+            // Contacts are notified of the avatar once the client publishes its metadata.
             profile.avatar_type = String::new();
             let stored = accounts.store_profile(caller, profile).await;
             return stored.map_err(to_failure);
@@ -59,7 +60,7 @@ pub(super) async fn publish(
             Some(info) => {
                 let summary = load_summary(accounts, caller, &caller.user).await?;
                 if summary.avatar_id != id {
-                    let reason = "publish the picture first";
+                    let reason = "publish the avatar data first";
                     return Err(("item-not-found", reason.to_owned()));
                 }
                 let kind = info.attribute("type").unwrap_or("image/png");
@@ -80,7 +81,7 @@ pub(super) async fn publish(
         .map_err(to_failure)
 }
 
-/// Removes the name or the picture.
+/// Removes the nickname or the avatar.
 pub(super) async fn retract(
     accounts: &Accounts,
     caller: &Identity,
@@ -97,7 +98,8 @@ pub(super) async fn retract(
         .map_err(to_failure)
 }
 
-/// The item of this topic, if the caller may see it. `ids` are the wanted ids; empty for any.
+/// Returns the topic's item if the caller may see it. `ids` are the requested item ids; empty
+/// matches any.
 pub(super) async fn load_items(
     accounts: &Accounts,
     caller: &Identity,
@@ -133,17 +135,17 @@ pub(super) async fn load_summary(
     Ok(published.map_err(to_failure)?.profile.unwrap_or_default())
 }
 
-/// Asks for nothing but the summary of a profile.
+/// Builds a request for only the profile summary.
 pub(super) fn summary_request() -> ReadPublished {
     ReadPublished {
-        // Without a name it would ask for the names of all.
+        // An empty list would request the names of all topics.
         topics: vec![PROFILE_TOPIC.to_owned()],
         with_profile: true,
         ..ReadPublished::default()
     }
 }
 
-/// What of a profile belongs to this topic.
+/// Returns the part of a profile that belongs to `topic`, as an item.
 pub(super) fn topic_item(topic: &str, profile: &ProfileSummary) -> Option<PublishedItem> {
     match topic {
         NICK if !profile.name.is_empty() => {

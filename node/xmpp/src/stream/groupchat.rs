@@ -1,4 +1,4 @@
-//! Messages to groups, and the client's presence in their rooms (XEP-0045).
+//! Handles group messages and the client's presence in rooms (XEP-0045).
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::xml::Element;
 use crate::{context, messages, muc, ns, relations};
 
 impl Stream {
-    /// Takes a message to the room itself.
+    /// Handles a message addressed to the room itself.
     pub(super) async fn handle_groupchat(
         &mut self,
         transport: &mut impl Transport,
@@ -49,7 +49,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Takes an invitation (XEP-0045, section 7.8.2), or a message to one of the members, who gets it like any other.
+    /// Handles an invitation (XEP-0045, section 7.8.2) or a private message to a member, which is
+    /// delivered as a direct message.
     pub(super) async fn handle_invite_or_private(
         &mut self,
         transport: &mut impl Transport,
@@ -97,7 +98,8 @@ impl Stream {
         self.track_stanza(async { Outcome::Done });
     }
 
-    /// The group and the deletion that a question of a moderator asks for (XEP-0425). `None` for other questions.
+    /// Parses a moderator's retraction request (XEP-0425) into the group and the deletion to send.
+    /// Returns `None` for any other iq.
     pub(super) fn parse_moderation(&self, iq: &Element) -> Option<(UserId, Outgoing)> {
         let id = relations::moderation_target(iq)?;
         let group = self.parse_room_jid(iq.attribute("to")?)?;
@@ -109,7 +111,8 @@ impl Stream {
         let deletion = Outgoing {
             id: Uuid::new_v4().to_string(),
             kind: Kind::Text,
-            // Without an author, apps get the deletion from the room, also if their streams have forgotten the message.
+            // With no author, apps receive the deletion from the room, even if their streams no
+            // longer track the message.
             relates_to: Some(Reference {
                 author: String::new(),
                 ..reference
@@ -134,7 +137,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Takes the group's answer to a message, and returns what the client gets at once.
+    /// Handles the group's response to a message, and returns the stanzas to send to the client
+    /// immediately.
     pub(super) fn handle_group_response(
         &mut self,
         mut envelope: Envelope,
@@ -177,7 +181,7 @@ impl Stream {
         });
     }
 
-    /// Lets the client enter a room. Presences in a room that it has entered change nothing.
+    /// Joins a room. Presence updates in a room that the client has already joined are ignored.
     pub(super) fn join_room(&mut self, stanza: Element) {
         if stanza.child(ns::MUC, "x").is_none() {
             return self.track_stanza(async { Outcome::Done });
@@ -192,7 +196,7 @@ impl Stream {
         });
     }
 
-    /// Lets the client leave a room. The user stays a member.
+    /// Leaves a room. The user remains a member of the group.
     pub(super) fn leave_room(&mut self, transport: &mut impl Transport, group: &UserId) {
         self.inbox.groups.leave(group.as_str());
         let (user, full_jid) = (self.identity.user.as_str(), &self.inbox.full_jid);
@@ -207,7 +211,7 @@ impl Stream {
         self.track_stanza(async { Outcome::Done });
     }
 
-    /// Whether the client is in a room, as it asks by a ping to itself there (XEP-0410).
+    /// Whether the client is in a room, which it checks with a self-ping (XEP-0410).
     pub(super) fn is_in_room(&self, group: &UserId) -> bool {
         self.inbox.groups.room(group.as_str()) == Some(RoomState::Joined)
     }

@@ -1,4 +1,4 @@
-//! Questions of the client: to the server, and to the clients of other people.
+//! Routes the client's iq stanzas to the server or to other users' clients.
 
 use std::sync::Arc;
 
@@ -13,10 +13,11 @@ use crate::transport::Transport;
 use crate::xml::Element;
 use crate::{allowlist, iq, messages, ns, pubsub};
 
-/// Bytes of a question to another client, or of its answer. The offer of a call takes a few thousand.
+/// Maximum size of an iq request or response forwarded to another client. A call offer takes a few
+/// thousand bytes.
 const FORWARDED_IQ_BYTES_MAX: usize = 16 * 1024;
 
-/// The id of the question what the client can do.
+/// Id of the server's request for the client's capabilities.
 const CAPABILITIES_ID: &str = "roost-capabilities";
 
 impl Stream {
@@ -79,7 +80,7 @@ impl Stream {
         self.track_stanza(async { Outcome::Done });
     }
 
-    /// Carries out a question that the cluster answers.
+    /// Handles a request that requires a response from the cluster.
     fn query_cluster(&mut self, iq: Element, request: ClusterRequest) {
         self.inbox.wants_block_pushes |= request == ClusterRequest::Roster(RosterRequest::Blocked);
         let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
@@ -96,13 +97,13 @@ impl Stream {
         });
     }
 
-    /// The group with this address.
+    /// Returns the group with this JID.
     pub(super) fn parse_room_jid(&self, address: &str) -> Option<UserId> {
         let group = self.xmpp.parse_jid(address).ok();
         group.filter(|group| UserId::is_group(group.as_str()))
     }
 
-    /// The device with this address, if it is another one.
+    /// Returns the user and device with this JID, unless it is this stream's own device.
     fn parse_device_jid(&self, address: &str) -> Option<(UserId, u32)> {
         let (_, resource) = address.split_once('/')?;
         if address == self.inbox.full_jid {
@@ -112,7 +113,7 @@ impl Stream {
         Some((user, resource.parse().ok()?))
     }
 
-    /// Passes a question or an answer on to a device (RFC 6121, section 8.5.3).
+    /// Forwards an iq request or response to a device (RFC 6121, section 8.5.3).
     fn forward_iq(&mut self, iq: Element, is_request: bool, user: UserId, device: u32) {
         let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
         let full_jid = self.inbox.full_jid.clone();
@@ -142,7 +143,7 @@ impl Stream {
         });
     }
 
-    /// Asks the client what it can do, if its presence says that this has changed (XEP-0115).
+    /// Requests the client's capabilities if its presence shows that they have changed (XEP-0115).
     pub(super) fn request_capabilities(
         &mut self,
         transport: &mut impl Transport,

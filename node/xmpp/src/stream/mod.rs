@@ -1,8 +1,9 @@
-//! A device's stream after its login.
+//! A device's XMPP stream after login.
 //!
-//! An acknowledgement of the server (XEP-0198) covers a message only after the cluster has accepted it. An entry leaves the
-//! device's queue only after the client has acknowledged the stanza that held it. So neither side loses a message when the
-//! connection or this node dies: the client sends again, and the queue delivers again.
+//! The server acknowledges a message (XEP-0198) only after the cluster has accepted it, and an
+//! entry leaves the device's queue only after the client has acknowledged the stanza that carried
+//! it. Neither side therefore loses a message if the connection or this node fails: the client
+//! resends, and the queue redelivers.
 
 mod groupchat;
 mod iq_routing;
@@ -44,24 +45,25 @@ use crate::unacked::Unacked;
 use crate::xml::{Element, Item};
 use crate::{inbox, messages, ns};
 
-/// Questions to the cluster that wait for their answers, which may hold pictures.
+/// Maximum number of pending cluster requests per stream. Their responses may contain avatars.
 const CLUSTER_REQUESTS_MAX: usize = 8;
 
-/// Entries that the client may have unacknowledged.
+/// Maximum number of unacknowledged entries per client.
 const WINDOW_ENTRIES: u32 = 256;
 
-/// Answers to pings that wait for the entries before them, and how long they wait.
+/// Maximum number of ping responses deferred until the backlog is delivered. `PONG_DELAY` limits
+/// how long they wait.
 const PONGS_MAX: usize = 16;
 const PONG_DELAY: Duration = Duration::from_secs(10);
 
-/// Time limit for open stanzas when the stream waits for all of them.
+/// Timeout for draining all pending stanzas.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The client library's own pings are not needed within a process.
+/// Long, because an in-process connection does not need the client library's pings.
 const PING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// Begins the device's session within this process. The token is cancelled once the session is
-/// attached to its shard's leader, or has ended.
+/// Opens an in-process session for the device. The token is cancelled once the session has attached
+/// to its shard's leader or has closed.
 fn connect(
     xmpp: &Xmpp,
     login: &Login,
@@ -105,7 +107,7 @@ fn connect(
     Ok((client.map_err(|error| close_reason(&error))?, attach_done))
 }
 
-/// Why the stream of an ended client ends.
+/// Maps the error that terminated the client to the reason for closing the stream.
 fn close_reason(error: &Error) -> CloseReason {
     let condition = match error {
         Error::Displaced => "conflict",
@@ -118,21 +120,24 @@ fn close_reason(error: &Error) -> CloseReason {
     CloseReason::error(condition, error.to_string())
 }
 
-/// What became of a stanza from the client.
+/// The result of handling a client's stanza.
 enum Outcome {
-    /// Nothing more is to do.
+    /// No further action is needed.
     Done,
-    /// The cluster's answer to a message.
+    /// The cluster's response to a direct message.
     Sent(Envelope, SentMessage, Result<SendResult, Error>),
-    /// The client gets these stanzas.
+    /// Stanzas to send to the client.
     Respond(Vec<Element>),
-    /// The cluster's answer to a question.
+    /// The cluster's response to an iq request.
     ClusterResponse(Element),
-    /// The cluster's answer to a message to a group, which the client gets back. The element is the client's stanza, without content.
+    /// The cluster's response to a group message, which is echoed to the client. The element is the
+    /// client's stanza without its children.
     SentToGroup(Envelope, Element, Result<SendResult, Error>),
-    /// The client has entered the room of this group, whose newest message had this place, and gets these stanzas.
+    /// The client has joined this group's room. Also holds the seq of the group's newest message
+    /// and the stanzas to send.
     Joined(UserId, u64, Vec<Element>),
-    /// The client is here: it gets the open questions of other people, and the stream goes on with the notes of the last one.
+    /// The client has come online. It receives the pending subscription requests, and the stream
+    /// loads the previous stream's notes.
     InitialPresence {
         subscription_requests: Vec<Element>,
         receipts_note: String,
@@ -141,7 +146,7 @@ enum Outcome {
 }
 
 impl Outcome {
-    /// The client at the address `to` gets an error for its stanza.
+    /// Responds to `stanza` with an error addressed to `to`.
     fn error(stanza: &Element, to: &str, (condition, reason): Failure) -> Self {
         Self::Respond(vec![messages::stanza_error(
             stanza,
@@ -152,57 +157,59 @@ impl Outcome {
     }
 }
 
-/// How the client can resume the stream.
+/// The state that allows the client to resume the stream.
 struct Resumption {
     id: String,
-    /// Cancelled when the client does so.
+    /// Cancelled when the client requests resumption.
     requested: CancellationToken,
 }
 
 pub(super) struct Stream {
     xmpp: Arc<Xmpp>,
-    /// The node's streams that can be resumed.
+    /// The node's resumable streams.
     resumable: Arc<ResumableStreams>,
     client: Arc<Client>,
-    /// Cancelled once signals can reach the session.
+    /// Cancelled once ephemeral events can reach the session.
     attach_done: CancellationToken,
     identity: Identity,
     inbox: Inbox,
-    /// What other people see.
+    /// The presence that other users see.
     presence: Presence,
-    /// Whether the client wants messages now.
+    /// Whether the client currently accepts messages.
     is_available: bool,
-    /// Whether the client has shown itself before on this stream.
+    /// Whether the client has sent its initial presence on this stream.
     has_sent_presence: bool,
-    /// The newest entry of the queue when the stream began, and the last one that has come.
+    /// The newest entry in the queue when the stream opened.
     backlog_end: Cursor,
     last_received: Cursor,
-    /// Answers to pings that wait for the entries up to `newest`, until this time.
+    /// Ping responses deferred until the entries up to `backlog_end` have arrived or
+    /// `pong_deadline` has passed.
     deferred_pongs: Vec<Element>,
     pong_deadline: Option<Instant>,
-    /// Held presences while the client is inactive (XEP-0352), the newest of each device.
+    /// Presences held back while the client is inactive (XEP-0352), only the latest per device.
     held_presences: Option<BTreeMap<String, Element>>,
-    /// What the client says that it can do (XEP-0115), and the topics that it wants to hear of.
+    /// The client's advertised capabilities (XEP-0115), which determine the topics in `interests`.
     capabilities: String,
     interests: Arc<[String]>,
-    /// What others have published, on its way to the client.
+    /// Pubsub events that are being fetched for the client.
     pubsub_events: SelectAll<BoxStream<'static, Element>>,
     pending: PendingStanzas<Outcome>,
-    /// Stanzas among them that ask the cluster.
+    /// Number of pending stanzas that are cluster requests.
     cluster_requests: usize,
     receipts: ReceiptTracker,
     unacked: Unacked,
     resumption: Option<Resumption>,
     last_read_at: Instant,
-    /// When the client was asked to answer. `None` once it has answered.
+    /// Time of the outstanding ack request, or `None` once the client has responded.
     ack_requested_at: Option<Instant>,
-    /// Bytes of stanzas since the last request for an acknowledgement, and ahead of that request.
+    /// Stanza bytes sent since the last ack request. `bytes_before_request` counts those that
+    /// preceded it.
     bytes_since_request: usize,
     bytes_before_request: usize,
 }
 
 impl Stream {
-    /// Begins the stream of a client that has logged in.
+    /// Opens the stream for a client that has logged in.
     pub(super) fn open(
         xmpp: &Arc<Xmpp>,
         resumable: &Arc<ResumableStreams>,
@@ -241,7 +248,7 @@ impl Stream {
         }))
     }
 
-    /// Serves a connection until it ends.
+    /// Serves a connection until it closes.
     pub(super) async fn serve(&mut self, transport: &mut impl Transport) -> CloseReason {
         let client = Arc::clone(&self.client);
         let (mut entries, mut receipts) = (client.entries(), client.receipts());
@@ -251,7 +258,7 @@ impl Stream {
             if let Err(reason) = self.deliver_due(transport).await {
                 return reason;
             }
-            // Without room, the client's response is what lets this loop continue.
+            // When out of capacity, only the client's response lets this loop continue.
             if (self.unacked.should_request_ack() || !self.has_capacity(transport))
                 && self.ack_requested_at.is_none()
             {
@@ -273,7 +280,7 @@ impl Stream {
                             Ok(())
                         }
                         Ok(Item::End) => Err(CloseReason::Closed),
-                        Ok(Item::Header(_)) => Err(CloseReason::error("not-well-formed", "a header within a stream")),
+                        Ok(Item::Header(_)) => Err(CloseReason::error("not-well-formed", "unexpected stream header")),
                         Err(read_error) => Err(read_error.into()),
                     };
                     if let Err(reason) = result {
@@ -284,7 +291,7 @@ impl Stream {
                     return reason;
                 },
                 Some(update) = self.receipts.next() => self.handle_status_update(transport, update),
-                // An entry may be about a message of an earlier stream.
+                // An entry may refer to a message from a previous stream.
                 Some(incoming) = entries.next(), if has_capacity && self.is_available && self.inbox.message_ids.is_restored() => {
                     self.last_received = incoming.cursor();
                     self.unacked.record_entry(self.last_received);
@@ -307,7 +314,7 @@ impl Stream {
                     }
                 }
                 error = &mut ended => return close_reason(&error),
-                // The client has given up this connection.
+                // The client has abandoned this connection.
                 () = cancelled(resume_requested.as_ref()) => return CloseReason::ConnectionLost,
                 () = sleep_until(deadline) => if let Err(reason) = self.handle_deadline(transport) {
                     return reason;
@@ -316,8 +323,8 @@ impl Stream {
         }
     }
 
-    /// Keeps the stream for its client after the connection broke, or closes it if it cannot be resumed. Not in the connection's
-    /// task, whose place is free from now on.
+    /// Retains the stream for resumption after its connection is lost, or closes it if it is not
+    /// resumable. Runs in a separate task, so that the connection's slot is released immediately.
     pub(super) fn detach(mut self: Box<Self>) {
         tokio::spawn(self.save_notes());
         let resumable = Arc::clone(&self.resumable);
@@ -332,7 +339,8 @@ impl Stream {
         });
     }
 
-    /// Handles what the client has sent so far. A stanza that takes longer than [`REST_WITHIN`] stays open.
+    /// Waits for the client's pending stanzas to complete. Any that take longer than
+    /// [`DRAIN_TIMEOUT`] remain pending.
     pub(super) async fn drain_pending(
         &mut self,
         transport: &mut impl Transport,
@@ -346,20 +354,21 @@ impl Stream {
         timeout(DRAIN_TIMEOUT, drain).await.unwrap_or(Ok(()))
     }
 
-    /// Ends the device's session. What the client has acknowledged is still committed.
+    /// Closes the device's session. The client's acknowledgements are still committed.
     pub(super) async fn close(self: Box<Self>) {
         if let Some(resumption) = &self.resumption {
             self.resumable.unregister(&resumption.id);
         }
         let client = Arc::clone(&self.client);
-        // The rest of the stream uses the client, too.
+        // The stream's fields hold other references to the client.
         drop(self);
         if let Some(client) = Arc::into_inner(client) {
             client.close().await;
         }
     }
 
-    /// Sends a stanza. Other elements are not counted, and are put on the wire directly.
+    /// Sends and counts a stanza. Other elements are not counted, and are written to the transport
+    /// directly.
     fn send_stanza(&mut self, transport: &mut impl Transport, stanza: Element) {
         self.bytes_since_request += transport.write_element(&stanza);
         self.unacked.sent(stanza);
@@ -383,26 +392,26 @@ impl Stream {
             (ns::CLIENT, "presence") => self.handle_presence(transport, element).await,
             (ns::SM, name) => self.handle_stream_management(transport, name, &element),
             (ns::CLIENT, _) => {
-                let reason = "a stanza is a message, a presence or an iq";
+                let reason = "a stanza must be a message, presence or iq";
                 Err(CloseReason::error("unsupported-stanza-type", reason))
             }
             (ns::CLIENT_STATE, state) => {
                 self.set_active(transport, state == "active");
                 Ok(())
             }
-            // Hints that this server does not know.
+            // Ignore unknown hints.
             _ => Ok(()),
         }
     }
 
-    /// Answers a stanza that is too large to be read. The client stays connected.
+    /// Rejects a stanza that is too large to parse. The client stays connected.
     fn reject_oversized(&mut self, transport: &mut impl Transport, stanza: &Element) {
         if stanza.namespace() != ns::CLIENT {
             return;
         }
         if !matches!(stanza.attribute("type"), Some("error" | "result")) {
             let bytes_max = self.xmpp.stanza_bytes_max();
-            let reason = format!("a stanza has at most {bytes_max} bytes");
+            let reason = format!("stanza exceeds the limit of {bytes_max} bytes");
             let full_jid = &self.inbox.full_jid;
             let error = messages::stanza_error(stanza, full_jid, "not-acceptable", Some(&reason));
             self.send_stanza(transport, error);
@@ -410,13 +419,13 @@ impl Stream {
         self.track_stanza(async { Outcome::Done });
     }
 
-    /// Counts a stanza once it and everything before it has an outcome.
+    /// Tracks a stanza, which is counted as handled once it and all earlier stanzas have completed.
     fn track_stanza(&mut self, outcome: impl Future<Output = Outcome> + Send + 'static) {
         self.pending.push(outcome);
     }
 
-    /// Takes all stanzas that are handled by now. The client learns their number without asking, because it shows the first tick
-    /// then.
+    /// Processes all completed stanzas and sends an unsolicited ack, because the client shows the
+    /// first tick when it receives one.
     fn process_completed(
         &mut self,
         transport: &mut impl Transport,
@@ -436,7 +445,8 @@ impl Stream {
         result
     }
 
-    /// Fails, without counting the stanza, if the cluster has not answered a message. No later stanza may be counted then.
+    /// Applies a stanza's outcome. Fails without counting the stanza if the cluster did not respond
+    /// to a message, in which case no later stanza may be counted either.
     fn apply_outcome(
         &mut self,
         transport: &mut impl Transport,
@@ -479,12 +489,13 @@ impl Stream {
         Ok(())
     }
 
-    /// Whether the queue had entries at the begin of the stream that have not come yet.
+    /// Whether entries that were queued when the stream opened have yet to arrive.
     fn has_backlog(&self) -> bool {
         self.is_available && self.last_received < self.backlog_end
     }
 
-    /// Answers a ping after the entries that waited when it came. Some apps take a call that comes after the first answer for a new one.
+    /// Responds to a ping once the backlog has been delivered. Some apps treat any call that
+    /// arrives after the first response as a new one.
     fn send_pong(&mut self, transport: &mut impl Transport, response: Element) {
         if self.has_backlog() && self.deferred_pongs.len() < PONGS_MAX {
             let deadline = Instant::now() + PONG_DELAY;
@@ -494,7 +505,7 @@ impl Stream {
         self.send_stanza(transport, response);
     }
 
-    /// Delivers what has waited for its turn.
+    /// Delivers the deferred stanzas that are now due.
     async fn deliver_due(&mut self, transport: &mut impl Transport) -> Result<(), CloseReason> {
         let now = Instant::now();
         while self.has_capacity(transport)
@@ -530,7 +541,7 @@ impl Stream {
             self.send_stanza(transport, stanza);
         }
         self.unacked.record_delivered(incoming.cursor(), has_stanza);
-        // An entry without a stanza may need no acknowledgement of the client.
+        // An entry without a stanza may not need the client's acknowledgement.
         if let Some(cursor) = self.unacked.ack(0) {
             self.client.ack(cursor);
         }
@@ -548,7 +559,7 @@ impl Stream {
     }
 }
 
-/// Without a token it waits for ever.
+/// Waits until the token is cancelled, or forever if there is none.
 async fn cancelled(token: Option<&CancellationToken>) {
     match token {
         Some(token) => token.cancelled().await,

@@ -1,4 +1,4 @@
-//! Who is online and writes, and what people publish.
+//! Handles presence, typing notifications and pubsub events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,20 +16,20 @@ use crate::transport::Transport;
 use crate::xml::Element;
 use crate::{context, inbox, ns, pubsub, roster};
 
-/// Presences that are held for a client. Further ones are lost.
+/// Maximum number of presences held back for an inactive client. Further ones are dropped.
 const HELD_PRESENCES_MAX: usize = 4096;
 
-/// News that are being read. Further ones are lost.
+/// Maximum number of pubsub fetches in progress per stream. Further events are dropped.
 const PUBSUB_FETCHES_MAX: usize = 64;
 
-/// People whose newest publications are read at the same time.
+/// Number of users whose latest items are fetched concurrently.
 const FETCH_CONCURRENCY: usize = 4;
 
-/// Time limit for a client's presence to wait until its session is attached.
+/// Maximum time that a client's presence waits for its session to attach.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Stream {
-    /// Takes a presence of the client: its own, or a word about who sees whose presence.
+    /// Handles a presence stanza from the client: an availability update or a subscription change.
     pub(super) async fn handle_presence(
         &mut self,
         transport: &mut impl Transport,
@@ -70,7 +70,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Shows other people that the user is there, or has left.
+    /// Notifies other users that the user is online or offline.
     async fn broadcast_presence(
         &mut self,
         transport: &mut impl Transport,
@@ -81,14 +81,15 @@ impl Stream {
         self.is_available = false;
         self.presence = Presence::default();
         if online {
-            // Queries to the device fail until its session is attached. While its shard has no
-            // leader, the stream continues without that.
+            // Requests to the device fail until its session is attached. If its shard has no
+            // leader, the stream continues unattached.
             let _ = timeout(ATTACH_TIMEOUT, self.attach_done.cancelled()).await;
             let priority = stanza.child(ns::CLIENT, "priority").map(Element::text);
             let priority = priority.and_then(|priority| priority.trim().parse::<i8>().ok());
             self.is_available = priority.unwrap_or_default() >= 0;
             self.presence = inbox::parse_presence(stanza);
-            // A client learns by its own presence that the server knows it (RFC 6121, section 4.2.2).
+            // The echo confirms to the client that the server has its presence (RFC 6121, section
+            // 4.2.2).
             let full_jid = &self.inbox.full_jid;
             let echo = inbox::presence_stanza(&self.presence, full_jid, full_jid);
             self.send_stanza(transport, echo);
@@ -120,7 +121,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Takes a signal of another person, or of another device of the user.
+    /// Handles an ephemeral event from another user or from another of the user's devices.
     pub(super) fn handle_ephemeral_event(
         &mut self,
         transport: &mut impl Transport,
@@ -134,7 +135,8 @@ impl Stream {
                 let stanza = inbox::presence_stanza(&presence, &device, full_jid);
                 return self.forward_presence(transport, stanza);
             }
-            // While the client is inactive, presences wait, and typing is left out.
+            // While the client is inactive, presences are held back and typing notifications are
+            // dropped.
             Some(ephemeral_event::Event::Typing(typing)) => {
                 self.held_presences.is_none().then(|| {
                     let state = if typing { "composing" } else { "paused" };
@@ -161,7 +163,8 @@ impl Stream {
         }
     }
 
-    /// Passes on the presence of another device. It waits while the client is inactive, so that a phone need not wake up for it.
+    /// Forwards another device's presence, or holds it back while the client is inactive to avoid
+    /// waking a phone.
     fn forward_presence(&mut self, transport: &mut impl Transport, presence: Element) {
         match &mut self.held_presences {
             None => self.send_stanza(transport, presence),
@@ -173,7 +176,7 @@ impl Stream {
         }
     }
 
-    /// Notes whether the client is active (XEP-0352).
+    /// Records whether the client is active (XEP-0352).
     pub(super) fn set_active(&mut self, transport: &mut impl Transport, is_active: bool) {
         if !is_active {
             self.held_presences.get_or_insert_default();
@@ -189,7 +192,7 @@ impl Stream {
         }
     }
 
-    /// Reads what somebody has just published, if the client wants to hear of it.
+    /// Fetches a newly published item if the client is interested in its topic.
     fn fetch_pubsub_event(&mut self, publisher: UserId, event: roost_proto::v1::PubsubEvent) {
         let is_profile = event.topic == roost_messaging::accounts::pubsub::PROFILE_TOPIC;
         let is_relevant = is_profile || self.interests.contains(&event.topic);
@@ -208,7 +211,8 @@ impl Stream {
         self.pubsub_events.push(events.boxed());
     }
 
-    /// Reads the newest items that the user and all contacts have published, because the client may have missed them.
+    /// Fetches the latest items published by the user and all their contacts, which the client may
+    /// have missed.
     pub(super) fn fetch_all_latest_items(&mut self) {
         if self.pubsub_events.len() >= PUBSUB_FETCHES_MAX {
             return;
@@ -234,7 +238,7 @@ impl Stream {
             .push(self.latest_items_stream(users, interests));
     }
 
-    /// The same for these people.
+    /// Fetches the latest items published by these users.
     pub(super) fn fetch_latest_items(&mut self, users: Vec<String>) {
         if !self.interests.is_empty() && self.pubsub_events.len() < PUBSUB_FETCHES_MAX {
             let interests = Arc::clone(&self.interests);

@@ -1,7 +1,8 @@
-//! Streams that clients may resume over a new connection to this node (XEP-0198, section 5). Unacknowledged stanzas are sent again,
-//! and signals such as presences wait, up to a bound.
+//! Stream resumption over a new connection to the same node (XEP-0198, section 5). Unacknowledged
+//! stanzas are resent, and ephemeral events such as presences are buffered up to a limit.
 //!
-//! A client may resume before the server notices that the old connection is dead. So a stream can be taken from its connection.
+//! A client may resume before the server notices that the old connection is dead, so a stream can
+//! be taken over from its connection.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::Stream;
 
-/// How long a stream without a connection waits for its client.
+/// Maximum time that a disconnected stream waits to be resumed.
 pub(super) const RESUME_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// The resumable streams by their ids. Each has a session of the node, whose number is bounded.
+/// Resumable streams by id. Each holds a session, so the node's session limit also limits this map.
 #[derive(Default)]
 pub(crate) struct ResumableStreams {
     streams: Mutex<HashMap<String, Registration>>,
-    /// Notified when a stream has left its connection.
+    /// Notified when a stream is detached from its connection.
     detached: Notify,
 }
 
@@ -31,14 +32,15 @@ pub(crate) struct ResumableStreams {
 struct Registration {
     user: UserId,
     device: u32,
-    /// Cancelled when the client wants to resume the stream.
+    /// Cancelled when the client requests resumption.
     resume_requested: CancellationToken,
-    /// `None` while a connection has it.
+    /// `None` while a connection owns the stream.
     stream: Option<Box<Stream>>,
 }
 
 impl ResumableStreams {
-    /// Lets the client of a stream resume it later. Returns what is cancelled then.
+    /// Registers a stream as resumable. Returns a token that is cancelled when the client requests
+    /// resumption.
     pub(super) fn register(&self, id: &str, caller: &Identity) -> CancellationToken {
         let resume_requested = CancellationToken::new();
         let registration = Registration {
@@ -51,13 +53,14 @@ impl ResumableStreams {
         resume_requested
     }
 
-    /// The client cannot resume the stream any more.
+    /// Removes a stream's registration, so that it can no longer be resumed.
     pub(super) fn unregister(&self, id: &str) {
         self.streams.lock().remove(id);
         self.detached.notify_waiters();
     }
 
-    /// Keeps a registered stream until its client comes back, its session ends, or it has waited too long.
+    /// Holds a registered stream until its client resumes it, its session closes, or the timeout
+    /// expires.
     pub(super) async fn park(&self, id: &str, stream: Box<Stream>) {
         let (client, resume_requested) = (Arc::clone(&stream.client), CancellationToken::new());
         if let Some(registration) = self.streams.lock().get_mut(id) {
@@ -86,10 +89,11 @@ impl ResumableStreams {
         }
     }
 
-    /// Takes a stream of this device, if necessary from its connection.
+    /// Takes ownership of one of this device's streams, detaching it from its connection if
+    /// necessary.
     pub(crate) async fn take(&self, id: &str, caller: &Identity) -> Option<Box<Stream>> {
         loop {
-            // Registered before the look, so that no notification is missed.
+            // Register before checking, so that no notification is missed.
             let detached = self.detached.notified();
             {
                 let mut streams = self.streams.lock();

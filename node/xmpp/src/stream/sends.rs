@@ -1,4 +1,4 @@
-//! The client's messages to other people, and their ticks.
+//! Handles the client's outgoing messages and their receipts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,8 @@ use crate::transport::Transport;
 use crate::xml::Element;
 use crate::{context, http_upload, messages, ns, relations};
 
-/// How long a call waits for a device. A caller hardly waits longer, and an app would ring for it however late it comes.
+/// Time to live of a call proposal. Callers rarely wait longer, and an app would ring no matter how
+/// late the proposal arrives.
 const CALL_TTL: Duration = Duration::from_secs(2 * 60);
 
 impl Stream {
@@ -67,7 +68,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Reads a message to a user or group, with the earlier message that it names and the file that it links to.
+    /// Parses a message to a user or group, resolving the earlier message that it refers to and the
+    /// file that it links to.
     pub(super) async fn parse_message(
         &mut self,
         transport: &mut impl Transport,
@@ -84,7 +86,8 @@ impl Stream {
                 .resolve_reference(chat, relation, id)
         };
         if relation_target.is_some() && resolve(self).is_none() {
-            // The earlier message may be on its way, and gets its place with the cluster's answer.
+            // The earlier message may still be in flight. Its message ref arrives with the
+            // cluster's response.
             self.drain_pending(transport).await?;
         }
         Ok(match messages::parse(stanza, resolve(self)) {
@@ -111,7 +114,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Gives a message to the device's session. Returns it as the user's other devices get it, but without its place.
+    /// Submits a message to the device's session. Returns the envelope as the user's other devices
+    /// receive it, but without its message ref.
     pub(super) async fn submit(
         &mut self,
         to: &UserId,
@@ -135,7 +139,8 @@ impl Stream {
             relates_to: outgoing.relates_to.map(Box::new),
             ..Envelope::default()
         };
-        // Does not wait for long: as many messages may be unanswered as stanzas.
+        // Does not block for long: the limit on pending messages equals the limit on pending
+        // stanzas.
         let sending = self
             .client
             .send(to.as_str(), envelope.body.clone(), options);
@@ -143,7 +148,7 @@ impl Stream {
         Ok((envelope, response))
     }
 
-    /// Takes the cluster's answer to a message to a user, and returns what the client gets.
+    /// Handles the cluster's response to a direct message, and returns the stanzas for the client.
     pub(super) fn handle_send_response(
         &mut self,
         envelope: &Envelope,
@@ -190,7 +195,7 @@ impl Stream {
             pending,
         } = update;
         if response.status == Status::Expired {
-            let reason = "the message has expired before it was delivered";
+            let reason = "the message expired before it was delivered";
             let error = self.message_error(&message, "remote-server-timeout", reason);
             return self.send_stanza(transport, error);
         }
@@ -215,7 +220,7 @@ impl Stream {
         }
     }
 
-    /// Writes down for the device's next stream which messages wait for their ticks, and the names of the newest ones.
+    /// Saves the pending receipts and the latest message ids for the device's next stream.
     pub(crate) fn save_notes(&mut self) -> impl Future<Output = ()> + Send + use<> {
         let (receipts, ids_note) = (
             self.receipts.take_note(),
@@ -225,7 +230,7 @@ impl Stream {
         join(receipts, self.save_note(DEVICE_NAMES, ids_note)).map(drop)
     }
 
-    /// Replaces the device's note of a topic. `None`: it has not changed.
+    /// Replaces the device's note under `topic`. `None` means that it is unchanged.
     pub(super) fn save_note(
         &self,
         topic: &'static str,
@@ -237,13 +242,14 @@ impl Stream {
                 && let Ok(accounts) = context::accounts(&xmpp)
                 && let Err(error) = accounts.set_device_note(&caller, topic, note).await
             {
-                tracing::debug!(topic, error = error.message, "a note is lost");
+                tracing::debug!(topic, error = error.message, "failed to save a device note");
             }
         }
     }
 }
 
-/// The condition for the sender of a rejected message (RFC 6120, section 8.3.3).
+/// Returns the error condition to report to the sender of a rejected message (RFC 6120, section
+/// 8.3.3).
 pub(super) fn rejection_condition(rejection: &ServerError) -> &'static str {
     match rejection.code {
         Code::NotFound => "item-not-found",

@@ -1,4 +1,4 @@
-//! What each side has of the other (XEP-0198): acknowledgements, questions after long silence, and resumption.
+//! Stream management (XEP-0198): acknowledgements, liveness checks on idle streams, and resumption.
 
 use std::time::Duration;
 
@@ -14,27 +14,30 @@ use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::xml::Element;
 
-/// A client that was silent for this long is asked whether it is still there.
+/// Idle time after which the server checks that the client is still connected.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// A client that does not answer within this time has gone.
+/// Time after which a client that has not responded is considered disconnected.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum bytes of messages between two requests for an acknowledgement, besides the last message.
-/// A slow client then acknowledges its backlog step by step.
+/// Maximum bytes of messages between two ack requests, not counting the last message. This lets a
+/// slow client acknowledge its backlog incrementally.
 const ACK_INTERVAL_BYTES: usize = 128 * 1024;
 
-/// A client gets the time to read the bytes ahead of a request at this rate.
+/// Read rate assumed for the bytes that precede an ack request. The response timeout is extended
+/// accordingly.
 const SLOW_BYTES_PER_SECOND: usize = 2_000;
 
-/// Time limit for stanzas that are not handled yet when the client resumes. The login has a limit, too.
+/// Timeout for stanzas that are still pending when the client resumes. The login timeout also
+/// applies.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Ids of the server's pings begin like this. The number of the last stanza before the ping follows.
+/// Prefix of the server's ping ids. It is followed by the number of the last stanza before the
+/// ping.
 const PING_ID_PREFIX: &str = "after-";
 
 impl Stream {
-    /// Handles the elements of XEP-0198.
+    /// Handles an XEP-0198 element.
     pub(super) fn handle_stream_management(
         &mut self,
         transport: &mut impl Transport,
@@ -63,7 +66,7 @@ impl Stream {
                 }
                 transport.write_element(&enabled);
             }
-            // Otherwise the client is told when the next stanza is handled.
+            // Otherwise the ack is sent when the next stanza completes.
             "r" if self.pending.is_empty() => self.send_ack(transport),
             "r" => {}
             "a" => self.handle_ack(element)?,
@@ -77,7 +80,7 @@ impl Stream {
         self.resumption = Some(Resumption { id, requested });
     }
 
-    /// Takes `h`, the number of stanzas that the client has.
+    /// Handles `h`, the number of stanzas that the client has received.
     fn handle_ack(&mut self, element: &Element) -> Result<(), CloseReason> {
         let count = element.attribute("h").and_then(|count| count.parse().ok());
         let acked = count.and_then(|count| self.unacked.ack_count(count).ok());
@@ -103,15 +106,16 @@ impl Stream {
         }
     }
 
-    /// Continues over a new connection. `asked` is the client's request. False if the stream cannot be resumed, because the cluster
-    /// has not answered what the client had sent.
+    /// Resumes the stream over a new connection, as the client's `request` specifies. Returns
+    /// `false` if that is impossible because the cluster has not responded to the client's earlier
+    /// stanzas.
     pub(crate) async fn resume(
         &mut self,
         transport: &mut impl Transport,
         request: &Element,
     ) -> Result<bool, CloseReason> {
         self.handle_ack(request)?;
-        // What the client has sent before is handled first, so that it knows what to send again.
+        // Complete the client's earlier stanzas first, so that it knows which ones to resend.
         let mut completed = Vec::new();
         let drain = async {
             while let Some(completion) = self.pending.next().await {
@@ -145,23 +149,23 @@ impl Stream {
         self.enable_resumption(id);
         self.last_read_at = Instant::now();
         self.ack_requested_at = None;
-        // The client says again whether it is active (XEP-0352, section 5).
+        // The client must signal its state again after resuming (XEP-0352, section 5).
         self.set_active(transport, true);
         Ok(true)
     }
 
-    /// Whether further messages may be sent now.
+    /// Whether more messages may be sent now.
     pub(super) fn has_capacity(&self, transport: &impl Transport) -> bool {
         transport.has_capacity() && self.bytes_since_request < ACK_INTERVAL_BYTES
     }
 
-    /// Whether a signal may be sent now. Otherwise it is dropped, so that signals cannot fill the
-    /// socket of a slow client ahead of its messages.
+    /// Whether an ephemeral event may be sent now. If not, it is dropped, so that such events
+    /// cannot fill a slow client's socket ahead of its messages.
     pub(super) fn has_ephemeral_capacity(&self, transport: &impl Transport) -> bool {
         transport.has_capacity() && self.bytes_since_request < 2 * ACK_INTERVAL_BYTES
     }
 
-    /// Makes the client acknowledge what it has received.
+    /// Requests an acknowledgement of everything that the client has received.
     pub(super) fn request_ack(&mut self, transport: &mut impl Transport) {
         self.ack_requested_at = Some(Instant::now());
         self.bytes_before_request = std::mem::take(&mut self.bytes_since_request);
@@ -180,7 +184,7 @@ impl Stream {
         self.send_stanza(transport, ping.with_child(Element::new(ns::PING, "ping")));
     }
 
-    /// Takes the answer to a ping. False if it is one to something else.
+    /// Handles the response to a ping. Returns `false` if `id` belongs to another request.
     pub(super) fn handle_pong(&mut self, id: &str) -> bool {
         let number = id.strip_prefix(PING_ID_PREFIX);
         let Some(number) = number.and_then(|number| number.parse().ok()) else {
@@ -191,7 +195,8 @@ impl Stream {
         true
     }
 
-    /// When the stream has to do something by itself. Group messages are due only with room.
+    /// Returns the stream's earliest deadline. Group messages are due only if there is capacity to
+    /// send them.
     pub(super) fn next_deadline(&self, has_capacity: bool) -> Instant {
         let idle_deadline = self.idle_deadline();
         let group_deadline = self.inbox.groups.next_deadline().filter(|_| has_capacity);
@@ -205,7 +210,7 @@ impl Stream {
         deadlines.fold(idle_deadline, Instant::min)
     }
 
-    /// Does what is due at [`Stream::wakes_at`].
+    /// Runs the work that is due at [`Stream::next_deadline`].
     pub(super) fn handle_deadline(
         &mut self,
         transport: &mut impl Transport,

@@ -1,4 +1,5 @@
-//! XML as XMPP restricts it (RFC 6120, section 11): elements, a [`reader`] with bounds, and text that is always escaped.
+//! The restricted XML of XMPP (RFC 6120, section 11): an element tree, a [`reader`] that enforces
+//! limits, and a writer that always escapes text.
 
 mod reader;
 
@@ -53,25 +54,25 @@ impl Element {
         self
     }
 
-    /// Adds an element to the content.
+    /// Appends a child element.
     pub(crate) fn with_child(mut self, element: Self) -> Self {
         self.content.push(Node::Element(element));
         self
     }
 
-    /// Adds several elements to the content.
+    /// Appends child elements.
     pub(crate) fn with_children(mut self, elements: impl IntoIterator<Item = Self>) -> Self {
         self.content.extend(elements.into_iter().map(Node::Element));
         self
     }
 
-    /// Adds text to the content.
+    /// Appends a text node.
     pub(crate) fn with_text(mut self, text: impl Into<String>) -> Self {
         self.content.push(Node::Text(text.into()));
         self
     }
 
-    /// The same attributes and content under another name.
+    /// Changes the element's name and namespace, keeping its attributes and content.
     pub(crate) fn renamed(self, namespace: &'static str, name: &'static str) -> Self {
         Self {
             namespace: namespace.into(),
@@ -110,7 +111,7 @@ impl Element {
         self.children().find(|child| child.is(namespace, name))
     }
 
-    /// Changes the value of an attribute, if there is one.
+    /// Applies `map` to the value of an attribute, if it is present.
     pub(crate) fn map_attribute(&mut self, name: &str, map: fn(&str) -> String) {
         let mut attributes = self.attributes.iter_mut();
         let found =
@@ -120,7 +121,7 @@ impl Element {
         }
     }
 
-    /// Removes the elements within this one, at any depth, that are not to be kept.
+    /// Removes the descendant elements, at any depth, for which `predicate` returns false.
     pub(crate) fn retain(&mut self, predicate: fn(&Self) -> bool) {
         self.content.retain_mut(|node| match node {
             Node::Element(element) if predicate(element) => {
@@ -132,7 +133,7 @@ impl Element {
         });
     }
 
-    /// The element's own text.
+    /// Returns the element's text, excluding that of its children.
     pub(crate) fn text(&self) -> String {
         let texts = self.content.iter().filter_map(|node| match node {
             Node::Text(text) => Some(text.as_str()),
@@ -141,7 +142,7 @@ impl Element {
         texts.collect()
     }
 
-    /// About how many bytes the element takes in memory.
+    /// Returns the element's approximate size in memory, in bytes.
     pub(crate) fn memory_size(&self) -> usize {
         let attributes = self.attributes.iter();
         let attributes = attributes.map(|attribute| size_of::<Attribute>() + attribute.value.len());
@@ -153,16 +154,16 @@ impl Element {
         own_bytes + attributes.sum::<usize>() + content.sum::<usize>()
     }
 
-    /// The element as a text of its own, with its namespace.
+    /// Serializes the element as a standalone document, including its namespace.
     pub(crate) fn to_xml(&self) -> String {
         let mut text = String::new();
         self.write("", &mut text);
         text
     }
 
-    /// Appends the element to `out`, where elements without a declaration are in the namespace `outer`.
+    /// Appends the serialized element to `out`, where `outer` is the default namespace in scope.
     pub(crate) fn write(&self, outer: &str, out: &mut String) {
-        // Clients look for these names with their usual prefix.
+        // Clients expect these names to have the conventional prefix.
         let prefix = if self.namespace == crate::ns::STREAMS {
             "stream:"
         } else {
@@ -210,7 +211,7 @@ fn write_attribute(name: &str, value: &str, out: &mut String) {
     let _ = write!(out, " {name}='");
     for (index, line) in value.split('\n').enumerate() {
         if index > 0 {
-            // A parser would read a plain line feed as a space.
+            // A parser would normalize a literal line feed to a space.
             out.push_str("&#10;");
         }
         escape(line, out);
@@ -218,8 +219,8 @@ fn write_attribute(name: &str, value: &str, out: &mut String) {
     out.push('\'');
 }
 
-/// Appends text so that no parser takes it for markup. Characters that XML 1.0 cannot hold, which other clients may have sent,
-/// are replaced.
+/// Appends text with all markup escaped. Characters that XML 1.0 forbids, which other clients may
+/// have sent, are replaced.
 fn escape(text: &str, out: &mut String) {
     for character in text.chars() {
         match character {
@@ -228,7 +229,7 @@ fn escape(text: &str, out: &mut String) {
             '&' => out.push_str("&amp;"),
             '\'' => out.push_str("&apos;"),
             '"' => out.push_str("&quot;"),
-            // A parser would read them as a line feed, or in an attribute as a space.
+            // A parser would normalize these to a line feed or, in an attribute, to a space.
             '\r' => out.push_str("&#13;"),
             '\t' => out.push_str("&#9;"),
             '\n' => out.push(character),

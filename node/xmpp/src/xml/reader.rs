@@ -1,7 +1,7 @@
-//! Reads elements from bytes as they arrive, within bounds for their size and depth.
+//! Incremental XML parser with limits on element size and depth.
 //!
-//! Elements and attributes whose names some parsers reject are dropped. Passed on, they would end
-//! the recipient's stream, again after each login.
+//! Elements and attributes with names that some parsers reject are dropped. If forwarded, they
+//! would terminate the recipient's stream, and do so again after every login.
 
 use bytes::{Buf as _, BytesMut};
 use rxml::error::EndOrError;
@@ -9,34 +9,35 @@ use rxml::{AttrMap, Event, Options, Parse as _, Parser, QName, WithOptions as _}
 
 use super::{Attribute, Element, Node, XML};
 
-/// The depth to which elements may be nested. Real payloads need less than ten.
+/// Maximum nesting depth of elements. Real payloads need fewer than ten levels.
 const DEPTH_MAX: usize = 32;
 
-/// Bytes of a name or an attribute's value. Longer texts are read in pieces.
+/// Maximum size of a name or an attribute value. Longer text nodes are read in chunks.
 const TOKEN_BYTES_MAX: usize = 8 * 1024;
 
-/// Bytes that an element may have beyond its maximum after the login. They are not kept, only read until its end, so that the client gets
-/// an answer: a photograph of 10 MB has as many in base64.
+/// Maximum number of bytes by which an element may exceed the size limit after login. The excess is
+/// read and discarded, so that the client gets an error response. This is enough for a 10 MB photo
+/// in base64.
 const SKIPPED_BYTES_MAX: usize = 16 << 20;
 
-/// What an element takes in memory besides its texts. It counts in the size of what is read: a client could otherwise send a short
-/// text with thousands of elements.
+/// Memory overhead of an element, excluding its strings. It counts toward the size limit, because a
+/// short input could otherwise contain thousands of elements.
 const ELEMENT_OVERHEAD_BYTES: usize = 32;
 
-/// The reserved namespace of declarations (Namespaces in XML 1.0, section 3).
+/// The reserved namespace for namespace declarations (Namespaces in XML 1.0, section 3).
 const XMLNS: &str = "http://www.w3.org/2000/xmlns/";
 
-/// Why a text is not accepted.
+/// An XML parse error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
-    /// Not XML, or not UTF-8.
-    #[error("the text is not well-formed XML")]
+    /// Invalid XML or invalid UTF-8.
+    #[error("the input is not well-formed XML")]
     Malformed,
     /// Comments, processing instructions, document types or entities (RFC 6120, section 11.1).
-    #[error("XMPP does not allow comments, processing instructions, document types and entities")]
+    #[error("XMPP does not allow comments, processing instructions, document types or entities")]
     Restricted,
-    /// More bytes, or deeper, than the server reads.
-    #[error("the element is too large or too deep")]
+    /// The size or depth limit was exceeded.
+    #[error("the element is too large or too deeply nested")]
     TooLarge,
 }
 
@@ -49,38 +50,38 @@ impl From<rxml::Error> for Error {
     }
 }
 
-/// What a stream holds.
+/// An item parsed from a stream.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Item {
-    /// The stream's own element has begun. It has attributes, and no content yet.
+    /// The stream's start tag, with attributes but no content.
     Header(Element),
-    /// A complete element of the stream.
+    /// A complete top-level element.
     Element(Element),
-    /// An element with too many bytes. It has its attributes, and no content.
+    /// An element that exceeds the size limit, with its attributes but no content.
     TooLarge(Element),
-    /// The stream has ended.
+    /// The end of the stream.
     End,
 }
 
-/// Reads a stream, or a single element, from bytes as they arrive.
+/// Incrementally parses a stream or a single element.
 pub(crate) struct Reader {
     parser: Parser,
-    /// The elements that are not complete yet, without the stream itself.
+    /// Stack of open elements, excluding the stream element.
     open: Vec<Element>,
-    /// Whether the outermost element is a stream that has not begun.
+    /// Whether the next start tag is a stream header.
     expects_header: bool,
-    /// Bytes since the last item, and those of them before the last event of the parser.
+    /// Bytes read since the last item. `parsed_bytes` counts those up to the parser's last event.
     bytes: usize,
     parsed_bytes: usize,
     bytes_max: usize,
-    /// Further bytes of an element that are not kept.
+    /// Maximum number of excess bytes that are discarded per element.
     skipped_max: usize,
-    /// Whether the open element has more than `bytes_max`.
+    /// Whether the open element exceeds `bytes_max`.
     is_truncated: bool,
 }
 
 impl Reader {
-    /// For a stream whose elements each have at most so many bytes.
+    /// Creates a reader for a stream whose elements are at most `bytes_max` bytes each.
     pub(crate) fn for_stream(bytes_max: usize) -> Self {
         Self::new(true, bytes_max)
     }
@@ -102,7 +103,7 @@ impl Reader {
         }
     }
 
-    /// A new stream on the same connection, after the login.
+    /// Starts a new stream on the same connection after login.
     pub(crate) fn restart(&mut self, bytes_max: usize) {
         *self = Self {
             skipped_max: SKIPPED_BYTES_MAX,
@@ -110,10 +111,10 @@ impl Reader {
         };
     }
 
-    /// The next item, if it has arrived completely. Takes its bytes from `input`.
+    /// Consumes bytes from `input` and returns the next item, if it is complete.
     pub(crate) fn next(&mut self, input: &mut BytesMut) -> Result<Option<Item>, Error> {
         if self.expects_header && self.bytes == 0 {
-            // Some clients send a line break behind the last element of the stream before.
+            // Some clients send a line break after the last element of the previous stream.
             let spaces = input.iter().take_while(|byte| byte.is_ascii_whitespace());
             input.advance(spaces.count());
         }
@@ -130,7 +131,7 @@ impl Reader {
                 Ok(None) => Some(Item::End),
                 Err(_) => {
                     if self.open.is_empty() {
-                        // The stream may be silent for hours.
+                        // The stream may be idle for hours.
                         self.parser.release_temporaries();
                     }
                     return Ok(None);
@@ -144,9 +145,9 @@ impl Reader {
         }
     }
 
-    /// Drops the content of an element that is too large.
+    /// Enforces the limits, and discards the content of an oversized element.
     fn check_size(&mut self) -> Result<(), Error> {
-        // The parser keeps what belongs to its next event.
+        // The parser buffers the bytes of its next event.
         let buffered = self.bytes - self.parsed_bytes;
         let is_too_large = self.bytes > self.bytes_max + self.skipped_max;
         if is_too_large || buffered > self.bytes_max || self.open.len() > DEPTH_MAX {
@@ -164,7 +165,8 @@ impl Reader {
             Event::XmlDeclaration(..) => {}
             Event::StartElement(_, name, attributes) => {
                 let element = Element::from_start_tag(name, attributes);
-                // Each element has a copy of its namespace, which the text names only once.
+                // Each element stores a copy of its namespace, which appears only once in the
+                // input.
                 let namespaces = element.attributes.iter().map(|it| it.namespace.len());
                 self.bytes +=
                     ELEMENT_OVERHEAD_BYTES + element.namespace.len() + namespaces.sum::<usize>();
@@ -175,7 +177,7 @@ impl Reader {
             }
             Event::Text(_, text) => match self.open.last_mut() {
                 Some(element) => element.append_text(text),
-                // Spaces between elements keep a connection alive.
+                // Whitespace between elements is a keepalive.
                 None if text.trim().is_empty() => self.bytes = 0,
                 None => return Err(Error::Malformed),
             },
@@ -223,14 +225,15 @@ impl Element {
     }
 }
 
-/// Whether every parser accepts this name. Expat has the name characters of XML 1.0 before its
-/// fifth edition, and rejects namespaces with characters that no URI has (RFC 3986, section 2).
+/// Whether all parsers accept this name. Expat allows only the name characters of XML 1.0 before
+/// its fifth edition, and rejects namespaces with characters that are invalid in a URI (RFC 3986,
+/// section 2).
 fn is_portable(namespace: &str, name: &str) -> bool {
     let is_uri_byte = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
     name.is_ascii() && namespace != XMLNS && namespace.bytes().all(is_uri_byte)
 }
 
-/// Reads a text that holds exactly one element.
+/// Parses a string that contains exactly one element.
 pub(crate) fn parse(text: &str, bytes_max: usize) -> Result<Element, Error> {
     let mut reader = Reader::new(false, bytes_max);
     let mut input = BytesMut::from(text);
@@ -258,7 +261,7 @@ mod tests {
 
     fn read_items(text: &str) -> Result<Vec<Item>, Error> {
         let (mut reader, mut items) = (Reader::for_stream(1000), Vec::new());
-        // One byte at a time, the smallest pieces that can arrive.
+        // Feed one byte at a time, the smallest possible chunk.
         for byte in text.bytes() {
             let mut input = BytesMut::from(&[byte][..]);
             while let Some(item) = reader.next(&mut input)? {
@@ -306,7 +309,8 @@ mod tests {
         }
     }
 
-    /// Goal: a short text cannot take much memory. Method: many elements in a long namespace, which each of them copies.
+    /// A short input cannot use much memory, even if it has many elements that each copy a long
+    /// namespace.
     #[test]
     fn namespace_size_counts_per_element() {
         let namespace = "x".repeat(50);
@@ -317,7 +321,8 @@ mod tests {
         assert_eq!(read_items(&many), Err(Error::TooLarge));
     }
 
-    /// Goal: a client that sends a large picture learns that it is too large, and goes on. Before the login the stream ends.
+    /// A client that sends an oversized image gets an error and can continue. Before login, the
+    /// stream is closed instead.
     #[test]
     fn skips_oversized_element_after_login() {
         let upload = format!("<iq id='1'><a>{}</a></iq>", "c".repeat(100_000));
@@ -328,7 +333,7 @@ mod tests {
         let (mut reader, mut items) = (Reader::for_stream(1000), Vec::new());
         reader.restart(20_000);
         let text = format!("{HEADER}{upload}<iq id='2'/>");
-        // Pieces like those of a network.
+        // Chunks of a size typical for a network.
         for chunk in text.as_bytes().chunks(700) {
             let mut input = BytesMut::from(chunk);
             while let Some(item) = reader.next(&mut input).unwrap() {
@@ -350,7 +355,8 @@ mod tests {
         assert_eq!(second.attribute("id"), Some("2"));
     }
 
-    /// Goal: what is skipped takes no memory. Method: a tag that the parser would have to keep as a whole.
+    /// Skipped bytes use no memory, so a tag that the parser would have to buffer in full is an
+    /// error.
     #[test]
     fn rejects_oversized_start_tag() {
         let attributes: String = (0..1_000).map(|number| format!(" a{number}='c'")).collect();
@@ -369,7 +375,7 @@ mod tests {
         assert!(read_items(wrapped).is_err());
     }
 
-    /// Goal: what a client sends arrives as the same elements, whatever prefixes it uses.
+    /// A client's elements are preserved, whatever namespace prefixes it uses.
     #[test]
     fn elements_round_trip() {
         let text = "<message xmlns='jabber:client' xml:lang='de' xmlns:x='urn:x' x:mood='good'><x:y a='&apos;\"&#10;'>\

@@ -1,4 +1,4 @@
-//! openraft's settings, which follow from the time-outs of a group.
+//! openraft's configuration, derived from a group's timeouts.
 
 use std::time::Duration;
 
@@ -9,36 +9,37 @@ use super::super::timing::Timing;
 /// Maximum number of entries in one append.
 const APPEND_ENTRIES_MAX: u64 = 256;
 
-/// openraft's settings for the group of this shard.
+/// Returns the openraft configuration for a shard's group.
 pub(crate) fn config(timing: &Timing, shard: &str) -> Config {
     let millis = |duration: Duration| {
-        u64::try_from(duration.as_millis()).expect("time-outs are far shorter than 2^64 ms")
+        u64::try_from(duration.as_millis()).expect("timeouts are far shorter than 2^64 ms")
     };
     Config {
         cluster_name: shard.to_owned(),
-        // Only the time after which openraft repeats an append; the node's ticker sends the heartbeats. It is longer than
-        // the heartbeat interval, so that under load most syncs are done by then.
+        // Used only as openraft's append retry timeout; the node's ticker sends the heartbeats. It
+        // is longer than the heartbeat interval, so that most syncs finish within it under load.
         heartbeat_interval: millis(timing.heartbeat.max(timing.election_min / 2)),
-        // `election` starts the elections. openraft uses these only as the time-out of a vote, and as the time after a
-        // leader's sign in which it grants no vote.
+        // The `election` module starts elections. openraft uses these values only as the vote
+        // timeout, and as the period after leader contact during which it grants no vote.
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_min) + 1,
         install_snapshot_timeout: millis(timing.snapshot_chunk_timeout),
-        // The log store limits an append further, by its size in bytes.
+        // The log store also limits the size of an append in bytes.
         max_payload_entries: APPEND_ENTRIES_MAX,
-        // openraft 0.9.25 sends a snapshot only if a follower needs entries that are purged, never because of its lag. This
-        // setting matters only to a blocking `add_learner`, which is not used.
+        // openraft 0.9.25 sends a snapshot only if a follower needs purged entries, never because
+        // of lag. This setting affects only a blocking `add_learner`, which is not used.
         replication_lag_threshold: u64::MAX,
-        // A snapshot is a view of the current state, so there is nothing to build in advance. `collect` decides what is
-        // purged from the log.
+        // A snapshot is a view of the current state, so there is nothing to build in advance.
+        // `RaftGroup::enforce_retention` decides what is purged from the log.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // Silences openraft's ticker. `heartbeat` and `election` do its work, except for one part: a leader that was
-        // removed from its group does not step down. This cannot happen, because a leader is never removed.
+        // Disables openraft's ticker. `heartbeat` and `election` replace it, with one exception: a
+        // leader that is removed from its group would not step down. That cannot happen, because a
+        // leader is never removed.
         enable_tick: false,
         enable_elect: false,
-        // The node's ticker sends the heartbeats of all groups at the same moment, so that they share calls, and stops when
-        // the disk hangs.
+        // The node's ticker sends the heartbeats of all groups together, so that they share calls,
+        // and stops when the disk hangs.
         enable_heartbeat: false,
         ..Config::default()
     }

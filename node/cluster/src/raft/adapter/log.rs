@@ -1,4 +1,4 @@
-//! [`LogStore`] behind openraft's log storage interface.
+//! Implements openraft's log storage interface for [`LogStore`].
 
 use std::fmt::Debug;
 use std::ops::RangeBounds;

@@ -1,4 +1,4 @@
-//! openraft's storage and network interfaces over the other rooms, and its settings.
+//! Implements openraft's storage and network interfaces on the lower layers, and configures it.
 
 mod config;
 mod log;
@@ -14,7 +14,7 @@ pub(super) use self::state_machine::StateMachine;
 use super::log::LogStore;
 use super::types::StorageError;
 
-/// Notes an error of the group, and converts it for openraft, which stops the group when it gets the error.
+/// Records a group error and converts it for openraft, which stops the group on receiving it.
 fn to_storage_error(
     log: &LogStore,
     subject: ErrorSubject<u64>,

@@ -1,7 +1,7 @@
-//! Requests to other replicas behind openraft's network interface.
+//! Implements openraft's network interface for requests to other replicas.
 //!
-//! Except for a time-out, every failure is returned as `Unreachable`, which makes openraft back off. A link that is down fails
-//! at once, so an immediate retry would repeat without end.
+//! Every failure except a timeout is returned as `Unreachable`, which makes openraft back off.
+//! Calls on a link that is down fail fast, so retrying without backoff would spin.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use super::super::types::{
 use super::to_storage_error;
 use crate::peer;
 
-/// Creates the links of one replica to the others.
+/// Creates a replica's links to the other replicas.
 pub(crate) struct LinkFactory {
     pub remotes: Remotes,
     pub log: LogStore,
@@ -79,7 +79,9 @@ impl ReplicaLink {
         deadline: Duration,
     ) -> Result<SnapshotResponse<u64>, SnapshotError> {
         let SnapshotData::Frozen(frozen) = *snapshot.snapshot else {
-            return Err(ReplicationClosed::new("only a frozen state can be sent").into());
+            return Err(
+                ReplicationClosed::new("only a snapshot of the local state can be sent").into(),
+            );
         };
         match self.snapshots.send(vote, frozen, deadline).await {
             Ok(vote) => Ok(SnapshotResponse::new(vote)),
@@ -103,7 +105,8 @@ impl RaftNetwork<TypeConfig> for ReplicaLink {
         response.map_err(|error| self.to_rpc_error(RPCTypes::AppendEntries, deadline, &error))
     }
 
-    /// The other replica syncs its vote before it answers. openraft's own limit is too short for that, and is corrected here.
+    /// The other replica syncs its vote before it responds. openraft's own timeout is too short for
+    /// that, so it is overridden here.
     fn vote(
         &mut self,
         rpc: VoteRequest,

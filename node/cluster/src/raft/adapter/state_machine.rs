@@ -1,4 +1,5 @@
-//! A replica's applied state behind openraft's state machine interface. [`Applier`] does the work.
+//! Implements openraft's state machine interface for a replica's applied state. [`Applier`] does
+//! the work.
 
 use std::sync::Arc;
 
@@ -37,12 +38,12 @@ impl StateMachine {
                 let home = self.states.reserve();
                 snapshot::copy(frozen, home, &self.states)?
             }
-            SnapshotData::Empty => return Err(mismatch("it was never received")),
+            SnapshotData::Empty => return Err(mismatch("the snapshot was never received")),
         };
         let matches_meta = *meta == snapshot::meta(&received.progress);
         let last_log_id = received.progress.applied.filter(|_| matches_meta);
-        let last_log_id =
-            last_log_id.ok_or_else(|| mismatch("its state is not the announced one"))?;
+        let last_log_id = last_log_id
+            .ok_or_else(|| mismatch("the snapshot's state does not match its metadata"))?;
         let batch = self.states.switch_batch(received.home)?;
         self.states
             .while_open(|_| self.log.clear_for_snapshot(batch, last_log_id))?;
@@ -120,7 +121,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// "Builds" a snapshot by freezing the current state. openraft then knows up to which index the log may be purged.
+/// "Builds" a snapshot by taking a point-in-time view of the current state. This shows openraft up
+/// to which index the log may be purged.
 pub(crate) struct ViewSnapshotBuilder {
     /// The result of applying the deferred entries, returned with the snapshot.
     flush_result: Result<(), Error>,

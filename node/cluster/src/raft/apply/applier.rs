@@ -1,13 +1,14 @@
-//! The only writer of a replica's state: applies committed entries in order, each once.
+//! The sole writer of a replica's state: applies committed entries in order, exactly once.
 //!
-//! One batch contains the changes of the entries, the last applied log id and the membership. It is not synced. The node has a
-//! single write-ahead log, so after a crash the log and the state are from the same moment, and openraft applies the later
-//! entries again.
+//! A single batch holds the entries' changes, the last applied log id and the membership. It is not
+//! synced. The node has a single write-ahead log, so after a crash the log and the state reflect
+//! the same point in time, and openraft reapplies the later entries.
 //!
-//! Entries that another replica proposed are deferred, and applied many at a time. No caller waits for their outcomes here, and
-//! a large batch costs a fraction of the time. A row that one entry writes and a later one deletes never reaches the store. An
-//! entry that this replica proposed is applied at once, with all deferred entries before it, so a leader has always applied
-//! everything. Only openraft's worker applies entries, so every error ends the group.
+//! Entries proposed by another replica are deferred and applied in bulk. No local caller waits for
+//! their outcomes, and a large batch takes a fraction of the time. A row that one entry writes and
+//! a later one deletes never reaches the store. An entry proposed by this replica is applied
+//! immediately, along with all deferred entries before it, so a leader is always fully applied.
+//! Only openraft's worker applies entries, so any error stops the group.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +29,8 @@ use super::states::StateGenerations;
 /// Maximum size of the deferred entries, in bytes.
 const DEFERRED_BYTES_MAX: usize = 512 * 1024;
 
-/// Takes the effects of batches that this replica proposed, and of machines whose effects every node acts on. Must not block.
+/// Receives the effects of batches that this replica proposed, and of state machines whose effects
+/// every node acts on. Must not block.
 pub type EffectSink = Arc<dyn Fn(Effects) + Send + Sync>;
 
 pub(crate) struct Applier {
@@ -37,20 +39,20 @@ pub(crate) struct Applier {
     machine: Arc<dyn Machine>,
     effects: EffectSink,
     progress: Progress,
-    /// Cached rows of the current state.
+    /// Row cache for the current state.
     row_cache: RowCache,
-    /// Sum over all replicas of the node.
+    /// Total row cache size across the node's replicas.
     row_cache_gauge: ::metrics::Gauge,
     deferred: DeferredEntries,
 }
 
-/// Committed entries whose apply is deferred.
+/// Committed entries that have not been applied yet.
 struct DeferredEntries {
     entries: Vec<Entry>,
     bytes: usize,
-    /// See [`Applier::has_gathered`].
+    /// See [`Applier::deferred_flag`].
     non_empty: Arc<AtomicBool>,
-    /// Sum over all replicas of the node.
+    /// Total size of deferred entries across the node's replicas.
     gauge: ::metrics::Gauge,
 }
 
@@ -78,18 +80,19 @@ impl Applier {
         })
     }
 
-    /// Whether entries are deferred, as a flag for code that has no access to the applier.
+    /// Returns a shared flag that is set while entries are deferred, for code without access to the
+    /// applier.
     pub(crate) fn deferred_flag(&self) -> Arc<AtomicBool> {
         self.deferred.non_empty.clone()
     }
 
-    /// The progress of the state, after all deferred entries are applied.
+    /// Applies all deferred entries and returns the state's progress.
     pub(crate) fn progress(&mut self) -> Result<&Progress, Error> {
         self.flush()?;
         Ok(&self.progress)
     }
 
-    /// Switches to another state, with its progress.
+    /// Switches to another state with the given progress.
     pub(crate) fn switch(&mut self, home: Home, progress: Progress) {
         self.states.switch(home);
         self.deferred.take();
@@ -97,7 +100,8 @@ impl Applier {
         self.progress = progress;
     }
 
-    /// Takes committed entries and returns an outcome for each. The outcome of a deferred entry is empty.
+    /// Accepts committed entries and returns an outcome for each. The outcome of a deferred entry
+    /// is empty.
     pub(crate) fn submit(
         &mut self,
         entries: impl IntoIterator<Item = Entry>,
@@ -112,13 +116,13 @@ impl Applier {
         Ok(self.flush()?.split_off(before))
     }
 
-    /// Whether this node needs the outcome and effects of an entry now.
+    /// Whether this node needs an entry's outcome and effects immediately.
     fn needs_effects(&self, entry: &Entry) -> bool {
         let proposer = entry.log_id.leader_id.node_id;
         proposer == self.replica.0 || self.machine.has_effects_on_all_replicas()
     }
 
-    /// Applies the deferred entries. After an error the group must end.
+    /// Applies the deferred entries. After an error, the group must stop.
     pub(crate) fn flush(&mut self) -> Result<Vec<Outcomes>, Error> {
         let (mut entries, mut outcomes) = (self.deferred.take().into_iter(), Vec::new());
         while entries.len() > 0 {
@@ -127,7 +131,8 @@ impl Applier {
         Ok(outcomes)
     }
 
-    /// Applies entries in one write: all of them, or those up to one after which the state is frozen for a comparison.
+    /// Applies entries in a single write: all of them, or up to the first that requests a snapshot
+    /// for a consistency check.
     fn apply_batch(
         &mut self,
         entries: &mut impl Iterator<Item = Entry>,
@@ -160,7 +165,7 @@ impl Applier {
                 progress
                     .applied
                     .is_none_or(|last| last.index < entry.log_id.index),
-                "entries are applied in order, each once"
+                "entries must be applied in order, exactly once"
             );
             progress.applied = Some(entry.log_id);
         }
@@ -213,7 +218,7 @@ impl Drop for Applier {
 }
 
 fn decode(bytes: bytes::Bytes) -> Result<Commands, Error> {
-    // The checksum of the entry was right, so the proposer wrote an invalid batch.
+    // The entry's checksum was valid, so the proposer wrote an invalid batch.
     let batch = Commands::decode(bytes).map_err(|error| Error::Corrupt {
         what: "command",
         detail: error.to_string(),
@@ -225,7 +230,8 @@ fn decode(bytes: bytes::Bytes) -> Result<Commands, Error> {
     if all_known && versions::supports_level(batch.feature_level) {
         Ok(batch)
     } else {
-        // If this replica skipped the command, its state would diverge from that of replicas that know the command.
+        // Skipping the command would make this replica's state diverge from replicas that support
+        // it.
         Err(Error::UnknownFormat {
             what: "a command in the log",
             version: batch.feature_level,

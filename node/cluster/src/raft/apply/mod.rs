@@ -1,4 +1,5 @@
-//! The applied state of a replica: [`Applier`] writes it, and [`States`] knows where it is.
+//! A replica's applied state: [`Applier`] writes it, and [`StateGenerations`] tracks where it is
+//! stored.
 
 mod applier;
 mod states;

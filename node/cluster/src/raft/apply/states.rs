@@ -1,8 +1,9 @@
-//! The generations of a replica's state: which one is current, and the switch to the next one.
+//! Generations of a replica's state: tracks the current one and switches to the next.
 //!
-//! A snapshot is received into a new generation, without sync. Then one synced batch makes that generation the current one. All
-//! other generations on disk are left over from unfinished installs, and are removed when the replica is opened. A replaced
-//! generation is removed as soon as no [`View`] uses it.
+//! A snapshot is received into a new generation without syncing. A single synced batch then makes
+//! that generation current. Any other generations on disk are leftovers from incomplete installs,
+//! and are removed when the replica is opened. A replaced generation is removed as soon as no
+//! [`View`] uses it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -16,8 +17,8 @@ use roost_state::storage::{Batch, Column, Error, Read, Store, value};
 use super::super::types::codec::read_row;
 use super::super::types::{FrozenState, Progress};
 
-/// Read access to a replica's applied state. The generation stays on disk as long as the view exists, so keep a view for one
-/// request only.
+/// Read access to a replica's applied state. The generation stays on disk as long as the view
+/// exists, so hold a view only for the duration of one request.
 #[derive(Clone)]
 pub struct View {
     store: Arc<dyn Store>,
@@ -25,13 +26,13 @@ pub struct View {
 }
 
 impl View {
-    /// The store that the state is in.
+    /// Returns the store that holds the state.
     #[must_use]
     pub fn store(&self) -> &Arc<dyn Store> {
         &self.store
     }
 
-    /// The replica and generation of the state, which are the prefix of its keys in the store.
+    /// Returns the state's replica and generation, which form the prefix of its keys in the store.
     #[must_use]
     pub fn home(&self) -> Home {
         *self.home
@@ -46,14 +47,15 @@ pub(crate) struct StateGenerations {
     /// Replaced generations that a view may still use.
     replaced: Mutex<Vec<Arc<Home>>>,
     next_generation: AtomicU32,
-    /// Whether the group may still write. Locked during each write.
+    /// Whether the group may still write. Locked for the duration of each write.
     open: Mutex<bool>,
-    /// The state after the newest entry that asks for a comparison, until it is taken.
+    /// Snapshot of the state after the latest entry that requested a consistency check, until it is
+    /// taken.
     check_snapshot: Mutex<Option<FrozenState>>,
 }
 
 impl StateGenerations {
-    /// Finds the current generation, and removes what an unfinished install or recovery has left.
+    /// Finds the current generation and removes the leftovers of an incomplete install or recovery.
     pub(crate) fn open(
         store: Arc<dyn Store>,
         shard: ShardId,
@@ -89,8 +91,8 @@ impl StateGenerations {
         })
     }
 
-    /// Runs `write`, unless the group has ended. openraft's worker may still apply entries after its core has ended, when the
-    /// group may already have been opened again.
+    /// Runs `write` unless the group has stopped. openraft's worker may still apply entries after
+    /// its core has stopped, by which time the group may have been reopened.
     pub(crate) fn while_open<T>(
         &self,
         write: impl FnOnce(&dyn Store) -> Result<T, Error>,
@@ -100,13 +102,13 @@ impl StateGenerations {
             write(self.store.as_ref())
         } else {
             Err(Error::Io {
-                action: "writing a state",
-                message: "the group has ended".to_owned(),
+                action: "writing the state",
+                message: "the group has stopped".to_owned(),
             })
         }
     }
 
-    /// Writes to the state column, unless the group has ended.
+    /// Writes to the state column unless the group has stopped.
     pub(crate) fn write(&self, batch: Batch) -> Result<(), Error> {
         self.while_open(|store| store.write(batch))
     }
@@ -128,17 +130,18 @@ impl StateGenerations {
         **self.current.read()
     }
 
-    /// The last entry and the membership that the current state contains.
+    /// Returns the last entry and the membership in the current state.
     pub(crate) fn progress(&self) -> Result<Progress, Error> {
         read_progress(self.store.as_ref(), self.home())
     }
 
-    /// A frozen view of the store, with the location and the progress of the state in it.
+    /// Takes a snapshot of the store, along with the location and progress of the state in it.
     pub(crate) fn snapshot(&self) -> Result<FrozenState, Error> {
         loop {
             let home = self.home();
             let view = self.store.snapshot();
-            // An install may have switched the generation in between, and the view may no longer contain the old one.
+            // An install may have switched generations in the meantime, in which case the view may
+            // not contain the old one.
             if home == self.home() {
                 let progress = read_progress(view.as_ref(), home)?;
                 return Ok(FrozenState {
@@ -159,7 +162,7 @@ impl StateGenerations {
         self.check_snapshot.lock().take()
     }
 
-    /// A new, unused generation.
+    /// Reserves a new, unused generation.
     pub(crate) fn reserve(&self) -> Home {
         Home {
             replica: self.replica(),
@@ -177,7 +180,7 @@ impl StateGenerations {
         self.write(batch)
     }
 
-    /// The batch that must be written and synced before [`States::switch`].
+    /// Returns the batch that must be written and synced before [`StateGenerations::switch`].
     pub(crate) fn switch_batch(&self, home: Home) -> Result<Batch, Error> {
         let key = Key::Replica(home.replica);
         let row: Option<LocalReplica> = value::get(self.store.as_ref(), &key)?;
@@ -197,7 +200,7 @@ impl StateGenerations {
         Ok(batch)
     }
 
-    /// Makes a generation the current one for all later views.
+    /// Makes a generation current for all later views.
     pub(crate) fn switch(&self, home: Home) {
         let old = std::mem::replace(&mut *self.current.write(), Arc::new(home));
         self.replaced.lock().push(old);
@@ -211,7 +214,7 @@ impl StateGenerations {
         }
         let mut batch = Batch::default();
         replaced.retain(|home| {
-            // The count cannot rise again: views are only made of the current generation.
+            // The count cannot increase again: new views always use the current generation.
             let is_in_use = Arc::strong_count(home) > 1;
             if !is_in_use {
                 batch.delete_range(Column::State, home_range(**home));
@@ -226,7 +229,7 @@ impl StateGenerations {
     }
 }
 
-/// The progress of a state; the default if the state was never written.
+/// Reads a state's progress, or returns the default if the state was never written.
 pub(crate) fn read_progress(store: &(impl Read + ?Sized), home: Home) -> Result<Progress, Error> {
     Ok(read_row(store, &Key::RaftState(home))?.unwrap_or_default())
 }

@@ -1,4 +1,4 @@
-//! The candidate's side of an election: its time-out, the pre-vote, and the start.
+//! The candidate's side of an election: the timeout, the pre-vote, and the campaign.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,11 +22,11 @@ pub(crate) struct Candidate {
 }
 
 impl Candidate {
-    /// Runs until the group ends.
+    /// Runs until the group stops.
     pub(crate) async fn run(self) {
         let metrics = self.local.raft.metrics();
         let mut unreachable = self.remotes.peers.unreachable_nodes();
-        // The earliest time of the next attempt.
+        // Earliest time for the next attempt.
         let mut next_attempt_at = Instant::now();
         loop {
             let jitter = self.random_duration(self.local.timing.election_jitter());
@@ -35,7 +35,7 @@ impl Candidate {
                     .election_deadline(&metrics.borrow(), &unreachable.borrow_and_update())
                 {
                     ElectionDeadline::Stopped => return,
-                    // If another replica becomes the leader, it gets at least the full time-out.
+                    // If another replica becomes leader, it gets at least the full timeout.
                     ElectionDeadline::Never => Instant::now() + self.election_timeout(true),
                     ElectionDeadline::At(at) => {
                         let at = (at + jitter).max(next_attempt_at);
@@ -55,9 +55,10 @@ impl Candidate {
         }
     }
 
-    /// When to check again. Only a lost connection is noticed at once; other reasons for an earlier election may be noticed a
-    /// little late. The time counts from the last sign of a leader, so that all groups with their leader on the same node check
-    /// at the same moment. Many idle groups then wake up this node only once.
+    /// Returns the time of the next check. Only a lost connection is noticed immediately; other
+    /// reasons for an earlier election may be noticed slightly late. Checks are aligned to the last
+    /// leader contact, so all groups whose leader is on the same node check at the same moment, and
+    /// many idle groups wake this node only once.
     fn next_check_at(&self) -> Instant {
         let last_contact = self.local.contact.last_leader_contact();
         let interval = self.local.timing.election_max;
@@ -65,7 +66,7 @@ impl Candidate {
         last_contact + interval * u32::try_from(intervals).unwrap_or(u32::MAX)
     }
 
-    /// When the election time-out ends, without its random part.
+    /// Returns when the election timeout expires, excluding jitter.
     fn election_deadline(
         &self,
         metrics: &Metrics,
@@ -83,7 +84,7 @@ impl Candidate {
         if members.voter_ids().count() == 1 {
             return ElectionDeadline::At(last_contact);
         }
-        // An uncommitted vote is for a candidate: there is no leader.
+        // An uncommitted vote is for a candidate, so there is no leader.
         let leader = Some(metrics.vote.leader_id.node_id).filter(|_| metrics.vote.is_committed());
         let node = leader.and_then(|leader| members.get_node(&leader));
         let is_connected = node.is_some_and(|node| !unreachable.contains(node));
@@ -114,14 +115,15 @@ impl Candidate {
             return;
         }
         self.local.contact.record_leader_contact();
-        // An error means that the group has stopped. The next round notices that.
+        // An error means that the group has stopped, which the next iteration detects.
         let _ = self.local.raft.trigger().elect().await;
-        // openraft syncs the replica's own vote before it asks for others. The wait for their answers begins here.
+        // openraft syncs the replica's own vote before it requests the others, so the wait for
+        // their responses starts here.
         let _ = self.local.raft.with_raft_state(|_| ()).await;
         self.local.contact.record_leader_contact();
     }
 
-    /// Whether a majority of the voters grants this replica a pre-vote.
+    /// Requests pre-votes, and returns whether a majority of the voters granted one.
     async fn run_pre_vote(&self) -> bool {
         let (request, members) = {
             let metrics = self.local.raft.metrics();
@@ -163,13 +165,13 @@ impl Candidate {
     }
 }
 
-/// When a replica should send its next pre-vote request.
+/// Deadline for a replica's next pre-vote request.
 enum ElectionDeadline {
-    /// At this time, if there is no sign of a leader before.
+    /// At this time, unless there is leader contact first.
     At(Instant),
-    /// Not at all: the replica leads, or has no vote.
+    /// No deadline: the replica is the leader or is not a voter.
     Never,
-    /// The group has ended.
+    /// The group has stopped.
     Stopped,
 }
 
@@ -182,7 +184,7 @@ fn other_voters(members: &StoredMembership, me: ReplicaId) -> BTreeMap<ReplicaId
         .collect()
 }
 
-/// Returns when the set of lost nodes changes; never, if its sender is gone.
+/// Completes when the set of unreachable nodes changes. Never completes if the sender was dropped.
 async fn changed(unreachable: &mut watch::Receiver<BTreeSet<NodeId>>) {
     if unreachable.changed().await.is_err() {
         std::future::pending::<()>().await;

@@ -8,7 +8,7 @@ use super::super::replication::Local;
 use super::super::types::codec::{decode_message, encode_message};
 use super::super::types::{ServerState, VoteRequest, VoteResponse};
 
-/// Answers the candidates of the group.
+/// Handles vote and pre-vote requests from the group's candidates.
 pub(crate) struct Voter(pub Local);
 
 impl Voter {
@@ -21,10 +21,10 @@ impl Voter {
         Ok(encode_message(&response))
     }
 
-    /// Answers a pre-vote request: should another replica start an election? The pre-vote is granted if there has been no sign
-    /// of a leader for a while (or, if this replica is the leader, no answer from a majority), if the candidate's log is at
-    /// least as new as the log here, and if the disk could sync a vote in time. This changes nothing here. It does not ask
-    /// openraft's core, which may be waiting for a disk.
+    /// Handles a pre-vote request. The pre-vote is granted if there has been no leader contact for
+    /// a while (on a leader, no response from a majority), the candidate's log is at least as up to
+    /// date as the local one, and the disk could sync a vote in time. This changes no state, and
+    /// bypasses openraft's core, which may be blocked on the disk.
     pub(crate) fn handle_pre_vote(&self, bytes: Bytes) -> Result<Bytes, Failure> {
         let request: VoteRequest =
             decode_message("pre-vote request", bytes).map_err(decode_failure)?;

@@ -1,11 +1,13 @@
-//! The heartbeats of all groups on a node: one call to each other node.
+//! Coalesced heartbeats for all groups on a node: one call to each other node.
 //!
-//! A heartbeat through openraft wakes the group's core, one task for each follower, and the follower's core. On a node with
-//! many idle shards that is most of the work. But a follower only needs to know that its leader is there. So most heartbeats
-//! carry only that, and bypass openraft's cores on both sides.
+//! A heartbeat through openraft wakes the group's core, one task per follower, and each follower's
+//! core. On a node with many idle shards, that is most of the work. A follower only needs to know
+//! that its leader is alive, so most heartbeats carry just that and bypass openraft's core on both
+//! sides.
 //!
-//! At least every `Timing::core_silence_max` the cores must exchange a heartbeat themselves. It tells followers what is
-//! committed. And it ends the lead of a leader whose core hangs or whose entries do not arrive.
+//! The cores must still exchange a heartbeat at least every `Timing::core_silence_max`. It carries
+//! the commit index to followers, and it ensures that a leader whose core hangs or whose entries do
+//! not arrive is replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,10 +18,10 @@ use roost_proto::peer::{Heartbeat, Heartbeats, HeartbeatsResponse, Request, requ
 use super::{RaftGroup, Role};
 use crate::peer::{Lane, Peers};
 
-/// The heartbeats for one node, each with the group that sends it.
+/// The heartbeats for one node, each paired with the group that sends it.
 type HeartbeatBatch = Vec<(Arc<RaftGroup>, Heartbeat)>;
 
-/// Sends the heartbeats of these groups, and does not wait for the answers.
+/// Sends the heartbeats of these groups without waiting for responses.
 pub async fn send(groups: impl IntoIterator<Item = Arc<RaftGroup>>, peers: &Arc<dyn Peers>) {
     let mut calls: BTreeMap<NodeId, HeartbeatBatch> = BTreeMap::new();
     for group in groups {
@@ -39,8 +41,9 @@ pub async fn send(groups: impl IntoIterator<Item = Arc<RaftGroup>>, peers: &Arc<
 }
 
 impl RaftGroup {
-    /// The heartbeats that this group has to send now, and their target nodes; `None` if openraft's core must send them. A
-    /// replica that has just answered gets none: the entries that it answered have already shown it that the leader is there.
+    /// Returns the heartbeats that are due and their target nodes, or `None` if openraft's core
+    /// must send them. Replicas that responded recently are skipped: the entries that they
+    /// acknowledged already served as a heartbeat.
     fn due_heartbeats(&self) -> Option<Vec<(NodeId, Heartbeat)>> {
         let term = match &*self.leader_info.borrow() {
             leader_info if leader_info.role == Role::Leader => leader_info.term,
@@ -59,7 +62,8 @@ impl RaftGroup {
                 .contact
                 .have_cores_responded(contact_window, timing.core_silence_max())
             && self.log.can_sync_in_time(timing.heartbeat);
-        // If every replica acts on committed entries, the core sends the heartbeats: they report each commit at once.
+        // If every replica acts on committed entries, the core sends the heartbeats, which
+        // propagate each commit immediately.
         if !is_healthy || self.is_watched_everywhere {
             return None;
         }
@@ -76,17 +80,18 @@ impl RaftGroup {
         Some(heartbeats.collect())
     }
 
-    /// Makes openraft's core send a heartbeat to all members. Returns at once.
+    /// Makes openraft's core send a heartbeat to all members. Returns immediately.
     async fn trigger_core_heartbeat(&self) {
-        // An error means that the group has stopped. Then no heartbeat is needed.
+        // An error means that the group has stopped and needs no heartbeat.
         let _ = self.raft.trigger().heartbeat().await;
     }
 }
 
-/// Errors are ignored here. A dead node is detected by the age of its last answer.
+/// Sends a batch of heartbeats to one node. Errors are ignored: a dead node is detected by the age
+/// of its last response.
 async fn send_batch(peers: Arc<dyn Peers>, node: NodeId, batch: HeartbeatBatch) {
     let (groups, heartbeats): (Vec<Arc<RaftGroup>>, Vec<_>) = batch.into_iter().unzip();
-    // After this time the followers may have another leader, and the answer is of no use.
+    // After this long, the followers may have a new leader, so the response would be useless.
     let timeout = groups.iter().map(|group| group.timing.election_min).max();
     let request = Request {
         request: Some(request::Request::Heartbeats(Heartbeats {
@@ -110,7 +115,7 @@ async fn send_batch(peers: Arc<dyn Peers>, node: NodeId, batch: HeartbeatBatch) 
     }
 }
 
-/// Processes the heartbeats that another node has sent to these groups.
+/// Handles the heartbeats that another node sent to these groups.
 pub fn handle(
     groups: impl IntoIterator<Item = Arc<RaftGroup>>,
     heartbeats: &Heartbeats,

@@ -1,5 +1,5 @@
-//! Changes of a group's members, one at a time. Nothing here waits for a replica without a time limit, so a dead one holds up no
-//! change that does not need it.
+//! Membership changes, one at a time. Every wait for a replica has a timeout, so a dead replica
+//! blocks only the changes that need it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,43 +11,44 @@ use roost_state::placement;
 
 use super::{RaftGroup, Role, State};
 
-/// Maximum number of entries that a learner may lack when it gets its vote. It does not delay commits, because the other
-/// members are a majority.
+/// Maximum number of entries by which a learner may lag when it is promoted to voter. The lag does
+/// not delay commits, because the other members form a majority.
 const VOTER_LAG_MAX: u64 = 64;
 
-/// Why the members did not change.
+/// Error for a failed membership change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// This replica does not lead, or lost the lead during the change.
-    #[error("this replica does not lead the shard")]
+    /// This replica is not the leader, or lost leadership during the change.
+    #[error("this replica is not the shard's leader")]
     NotLeader,
-    /// Another change is running.
-    #[error("another change of the shard's members is under way")]
+    /// Another change is in progress.
+    #[error("another membership change is in progress for this shard")]
     Busy,
     /// The group has stopped.
     #[error("the replica has stopped")]
     Stopped,
 }
 
-/// The copies that a shard should have.
+/// The replicas that a shard should have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DesiredReplicas {
-    /// The replicas and their nodes, the preferred leader first.
+    /// The replicas and their nodes, with the preferred leader first.
     pub replicas: Vec<(ReplicaId, NodeId)>,
-    /// The one of them that is on its way. Until it has caught up, no other replica loses its vote or is removed.
+    /// The replica that is being added. Until it has caught up, no other replica is demoted or
+    /// removed.
     pub incoming: Option<ReplicaId>,
 }
 
-/// One step towards the copies that a shard should have.
+/// One step toward a shard's desired replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipStep {
-    /// Add this replica, without a vote.
+    /// Add this replica as a learner.
     Add(ReplicaId, NodeId),
     /// Wait until this replica has caught up.
     AwaitCatchUp(ReplicaId),
-    /// Let these replicas vote, and no others.
+    /// Make exactly these replicas the voters.
     SetVoters(BTreeSet<ReplicaId>),
-    /// Hand the leadership over to a voter that stays.
+    /// Transfer leadership to a voter that remains in the group.
     TransferLeader,
     /// Remove these replicas.
     Remove(BTreeSet<ReplicaId>),
@@ -55,24 +56,25 @@ pub enum MembershipStep {
     Done,
 }
 
-/// The members of a group, as far as the next step depends on them.
+/// The parts of a group's membership that determine the next step.
 #[derive(Debug)]
 pub struct Members {
-    /// The replica that leads the group.
+    /// The group's leader.
     pub leader: ReplicaId,
     /// All replicas in the group.
     pub all: BTreeSet<ReplicaId>,
-    /// The replicas with a vote. During a change of the voters, those of the old and the new set.
+    /// The voters. During joint consensus, the union of the old and new sets.
     pub voters: BTreeSet<ReplicaId>,
-    /// The voters are changing. A former leader may have left the change half done.
+    /// Whether the group is in joint consensus. A previous leader may have left the change
+    /// incomplete.
     pub is_changing: bool,
-    /// The replicas without a vote that answer and have caught up.
+    /// Learners that are responsive and have caught up.
     pub caught_up: BTreeSet<ReplicaId>,
 }
 
 impl Members {
-    /// What the leader does next, so that the shard gets these copies. A copy that has not caught up delays only the steps that
-    /// need it.
+    /// Returns the leader's next step toward the desired replicas. A lagging replica delays only
+    /// the steps that need it.
     #[must_use]
     pub fn next_step(&self, desired: &DesiredReplicas) -> MembershipStep {
         let mut replicas = desired.replicas.iter();
@@ -81,7 +83,8 @@ impl Members {
         }
         let voters = placement::voters(&desired.replicas).iter();
         let voters: BTreeSet<ReplicaId> = voters.map(|(id, _)| *id).collect();
-        // A voter need not catch up: it may be down, and then the others are a majority.
+        // An existing voter need not catch up: it may be down, in which case the others form a
+        // majority.
         let is_lagging =
             |id: &&ReplicaId| !self.voters.contains(id) && !self.caught_up.contains(id);
         if let Some(lagging) = desired.incoming.iter().chain(&voters).find(is_lagging) {
@@ -89,7 +92,7 @@ impl Members {
         }
         if !voters.contains(&self.leader) {
             return if self.voters.is_disjoint(&voters) {
-                // No voter stays, so the next leader gets its vote before this one loses its own.
+                // No current voter remains, so promote the next leader before demoting this one.
                 MembershipStep::SetVoters(&self.voters | &voters)
             } else {
                 MembershipStep::TransferLeader
@@ -111,7 +114,7 @@ impl Members {
 }
 
 impl RaftGroup {
-    /// What this replica does next as the leader, so that the shard gets these copies.
+    /// Returns this leader's next step toward the desired replicas.
     #[must_use]
     pub fn next_step(&self, desired: &DesiredReplicas) -> MembershipStep {
         let state = self.state().current();
@@ -130,10 +133,11 @@ impl RaftGroup {
         members.next_step(desired)
     }
 
-    /// Changes the members by one step. New replicas need not be open yet.
+    /// Applies one membership step. New replicas need not be open yet.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// [`ChangeError`] if this replica is not the leader, another change is in progress, or the
+    /// group has stopped.
     pub async fn apply_step(&self, step: MembershipStep) -> Result<(), ChangeError> {
         let raw_ids = |ids: BTreeSet<ReplicaId>| ids.into_iter().map(|id| id.0).collect();
         let change = match step {
@@ -146,14 +150,14 @@ impl RaftGroup {
             | MembershipStep::TransferLeader
             | MembershipStep::Done => return Ok(()),
         };
-        // A replica that loses its vote stays a learner until it is removed.
+        // A demoted voter remains a learner until it is removed.
         let response = self.raft.change_membership(change, true).await;
         let response = response.map_err(|error| match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ChangeError::NotLeader,
             RaftError::APIError(ClientWriteError::ChangeMembershipError(_)) => ChangeError::Busy,
             RaftError::Fatal(_) => ChangeError::Stopped,
         })?;
-        // Wait until the state shows the new members.
+        // Wait until the state reflects the new membership.
         let mut state = self.state();
         let index = Some(response.log_id.index);
         let applied =
@@ -162,7 +166,8 @@ impl RaftGroup {
         Ok(())
     }
 
-    /// Waits until a replica has caught up with this leader, but only for this time. Returns whether this replica still leads.
+    /// Waits up to `timeout` for a replica to catch up with this leader. Returns whether this
+    /// replica is still the leader.
     pub async fn wait_for_learner(&self, id: ReplicaId, timeout: Duration) -> bool {
         let mut state = self.state();
         let caught_up =
@@ -173,7 +178,8 @@ impl RaftGroup {
         }
     }
 
-    /// A dead replica is not near, even if it lacked nothing when it last answered.
+    /// Whether a replica is responsive and nearly caught up. A dead replica does not qualify, even
+    /// if it was up to date when it last responded.
     fn is_promotable(&self, state: &State, id: ReplicaId) -> bool {
         let matched = state.matched.get(&id).copied().flatten();
         let is_caught_up =

@@ -1,12 +1,13 @@
-//! One replica of a shard: its Raft group as the layers above see it.
+//! One replica of a shard: the Raft group interface for higher layers.
 //!
-//! Promises: a proposal is answered only after it is applied, and it is applied only after it is durable on a majority. Votes
-//! and log entries are durable before they are answered. A group never retries, never batches and never reads a wall clock: the
-//! layer above decides what is proposed, when, and how long it waits. A group sends *no* heartbeats itself. The node's ticker
-//! sends those of all its groups every [`Timing::heartbeat`] ([`heartbeat`]), and stops when the disk hangs.
+//! Guarantees: a proposal completes only after it is applied, and is applied only after it is
+//! durable on a majority. Votes and log entries are durable before they are acknowledged. A group
+//! never retries, batches or reads the wall clock: the layer above decides what to propose, when,
+//! and how long to wait. A group sends *no* heartbeats itself. The node's ticker sends them for all
+//! groups every [`Timing::heartbeat`] ([`heartbeat`]), and stops when the disk hangs.
 //!
-//! The other files: [`state`] is what the layers above can see of a group, [`members`] changes its members, [`leader_transfer`] moves
-//! its leadership, and [`purge`] removes old log entries.
+//! Submodules: [`state`] exposes a group's state to higher layers, [`members`] changes its
+//! membership, [`leader_transfer`] moves its leadership, and [`purge`] removes old log entries.
 
 pub mod heartbeat;
 mod leader_transfer;
@@ -50,11 +51,12 @@ use super::types::{BatchBytes, Payload, Raft};
 use crate::peer::Peers;
 use crate::syncer::Syncer;
 
-/// The parts and settings of a group.
+/// Dependencies and settings of a group.
 pub struct GroupConfig {
-    /// The shard, for log lines only.
+    /// The shard, used only for logging.
     pub shard: ShardId,
-    /// The id of this replica. Its row in the store, if there is one, names the current generation of its state.
+    /// The id of this replica. Its row in the store, if any, records the current generation of its
+    /// state.
     pub replica: ReplicaId,
     /// The node's store.
     pub store: Arc<dyn Store>,
@@ -64,17 +66,17 @@ pub struct GroupConfig {
     pub machine: Arc<dyn Machine>,
     /// The links to the other nodes.
     pub peers: Arc<dyn Peers>,
-    /// Must be the same in the whole cluster.
+    /// Timeouts, which must be the same across the cluster.
     pub timing: Timing,
-    /// How many bytes of the newest log entries are cached in memory.
+    /// Maximum bytes of recent log entries cached in memory.
     pub log_cache_bytes_max: usize,
     /// The node's rate limit for snapshots.
     pub snapshot_limits: Arc<SnapshotLimits>,
-    /// Takes the effects of applied entries; see [`EffectSink`].
+    /// Receives the effects of applied entries; see [`EffectSink`].
     pub effects: EffectSink,
 }
 
-/// The Raft group of one replica. End it with [`RaftGroup::shutdown`].
+/// The Raft group of one replica. Stop it with [`RaftGroup::shutdown`].
 pub struct RaftGroup {
     replica: ReplicaId,
     pub(super) raft: Raft,
@@ -91,23 +93,26 @@ pub struct RaftGroup {
     timing: Timing,
     /// See [`Machine::is_watched_everywhere`].
     is_watched_everywhere: bool,
-    /// Updates `lead`.
+    /// Task that updates `leader_info`.
     leader_watch_task: JoinHandle<()>,
-    /// Starts elections.
+    /// Task that starts elections.
     election_task: JoinHandle<()>,
 }
 
-/// Pause before a failed quorum check is repeated, for followers with slow disks.
+/// Delay before retrying a failed quorum check, to allow for followers with slow disks.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Among so many entries at the end of the log, [`RaftGroup::log_end`] looks for a batch. Elections and changes of members add others.
+/// Number of entries at the end of the log that [`RaftGroup::log_end`] scans for a batch. Elections
+/// and membership changes add entries that are not batches.
 const LOG_END_SCAN_ENTRIES: u64 = 16;
 
 impl RaftGroup {
-    /// Reads the position of the replica's state and the log entries after it, makes both durable, and then joins the group.
+    /// Reads the position of the replica's state and the log entries after it, makes both durable,
+    /// and joins the group.
     ///
     /// # Errors
-    /// [`storage::Error::Corrupt`]: the replica is damaged and has to be renewed. Others: the node has to end.
+    /// [`storage::Error::Corrupt`] if the replica is corrupt and must be replaced. After any other
+    /// error, the node must exit.
     pub async fn open(config: GroupConfig) -> Result<Self, storage::Error> {
         let replica = config.replica;
         let states = Arc::new(StateGenerations::open(
@@ -182,17 +187,17 @@ impl RaftGroup {
         })
     }
 
-    /// The id of this replica.
+    /// Returns the id of this replica.
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.replica
     }
 
-    /// Initializes a new group. Every founding member calls it with the same members. On a group that is already initialized it
-    /// does nothing.
+    /// Initializes a new group. Every initial member calls this with the same members. Does nothing
+    /// if the group is already initialized.
     ///
     /// # Errors
-    /// [`FoundError`].
+    /// [`InitError`] if `members` omits this replica or the group has stopped.
     pub async fn initialize(&self, members: BTreeMap<ReplicaId, NodeId>) -> Result<(), InitError> {
         if !members.contains_key(&self.replica) {
             return Err(InitError::NotAMember);
@@ -210,11 +215,13 @@ impl RaftGroup {
         }
     }
 
-    /// Proposes an encoded `storage.Batch` and waits until this replica has applied it or no longer leads. Without a majority
-    /// this waits without limit. Drop the future to stop waiting; it is then unknown whether the proposal is committed.
+    /// Proposes an encoded `storage.Batch` and waits until this replica has applied it or lost
+    /// leadership. Without a majority, this waits indefinitely. Drop the future to stop waiting;
+    /// the proposal may or may not be committed.
     ///
     /// # Errors
-    /// [`ProposeError`].
+    /// [`ProposeError`] if this replica is not the leader, the outcome is unknown, or the group has
+    /// stopped.
     pub async fn propose(&self, batch: Bytes) -> Result<Vec<Outcome>, ProposeError> {
         let leadership_ended = self.wait_for_leadership_end();
         let response = self.raft.client_write_ff(BatchBytes(batch)).await;
@@ -222,7 +229,8 @@ impl RaftGroup {
         let response = tokio::select! {
             biased;
             response = response => response,
-            // openraft never answers a proposal if an installed snapshot has replaced its log entry.
+            // openraft never completes a proposal whose log entry was replaced by an installed
+            // snapshot.
             () = leadership_ended => return Err(ProposeError::Unknown),
         };
         match response {
@@ -230,14 +238,14 @@ impl RaftGroup {
             Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(ProposeError::NotLeader {
                 hint: to.leader_node,
             }),
-            // openraft rejects only changes of members with this error.
+            // openraft returns this error only for membership changes.
             Ok(Err(ClientWriteError::ChangeMembershipError(_))) | Err(_) => {
                 Err(ProposeError::Unknown)
             }
         }
     }
 
-    /// Completes when the current leadership of this replica ends, or when a newer term begins.
+    /// Completes when this replica's current leadership ends or a newer term begins.
     fn wait_for_leadership_end(&self) -> impl Future<Output = ()> + use<> {
         let mut leader_info = self.leader_info();
         let (was_leader, term) = {
@@ -248,21 +256,23 @@ impl RaftGroup {
             let has_ended = |current: &LeaderInfo| {
                 current.term > term || was_leader && current.role != Role::Leader
             };
-            // If the group has stopped, openraft answers the proposal itself.
+            // If the group has stopped, openraft fails the proposal itself.
             if leader_info.wait_for(has_ended).await.is_err() {
                 std::future::pending().await
             }
         }
     }
 
-    /// Returns when [`RaftGroup::view`] contains everything that any leader accepted before this call: a majority has confirmed
-    /// that this replica leads, and this replica has applied all committed entries. Each call costs a round of heartbeats, so
-    /// let concurrent reads share one call.
+    /// Waits until [`RaftGroup::view`] contains everything that any leader accepted before this
+    /// call: a majority has confirmed this replica's leadership, and it has applied all committed
+    /// entries. Each call costs a round of heartbeats, so concurrent reads should share one.
     ///
     /// # Errors
-    /// [`ReadError`].
+    /// [`ReadError`] if this replica is not the leader, no majority responds, or the group has
+    /// stopped.
     pub async fn confirm_read(&self) -> Result<(), ReadError> {
-        // openraft waits only one heartbeat interval, and a follower does not answer while it syncs entries.
+        // openraft waits for only one heartbeat interval, and a follower does not respond while it
+        // syncs entries.
         let deadline = Instant::now() + self.log.election_sync_time();
         loop {
             match self.confirm_once().await {
@@ -289,8 +299,9 @@ impl RaftGroup {
         }
     }
 
-    /// Waits until the state contains an entry of this leader's own term. openraft does not check this for a leader that was
-    /// restarted within its term, and its state may lack entries that it committed before the restart.
+    /// Waits until the state contains an entry from this leader's own term. openraft skips this
+    /// check for a leader that restarted within its term, although its state may lack entries that
+    /// it committed before the restart.
     async fn wait_for_own_term_applied(&self) -> Result<(), ReadError> {
         let mut leader_info = self.leader_info();
         let applied = leader_info.wait_for(|leader_info| {
@@ -309,44 +320,47 @@ impl RaftGroup {
         }
     }
 
-    /// The applied state of this replica. See [`RaftGroup::confirm_read`] for when it may be served. On a follower it is at least
-    /// as new as the last [`RaftGroup::catch_up`].
+    /// Returns this replica's applied state. See [`RaftGroup::confirm_read`] for when it may be
+    /// served. On a follower, it is at least as recent as the last [`RaftGroup::catch_up`].
     #[must_use]
     pub fn view(&self) -> View {
         self.states.view()
     }
 
-    /// Freezes the applied state.
+    /// Takes a snapshot of the applied state.
     ///
     /// # Errors
-    /// Errors of the store, and damage to the state.
+    /// Fails if the store cannot be read or the state is corrupt.
     pub fn export(&self) -> Result<Export, storage::Error> {
         let snapshot = self.states.snapshot()?;
         Ok(Export::new(snapshot, self.timing.snapshot_lifetime))
     }
 
-    /// The state as it was after the newest entry with a `Compare` command, once. Call it regularly: the state is frozen until then.
+    /// Takes the snapshot of the state after the latest `CheckConsistency` command, if any. Call
+    /// this regularly: the snapshot is held until then.
     #[must_use]
     pub fn take_check_snapshot(&self) -> Option<Export> {
         let snapshot = self.states.take_check_snapshot()?;
         Some(Export::new(snapshot, self.timing.snapshot_lifetime))
     }
 
-    /// The current state of this group, and a way to wait for changes.
+    /// Returns a watch on the group's state.
     #[must_use]
     pub fn state(&self) -> StateWatch {
         self.state.clone()
     }
 
-    /// The current leader of this group, and a way to wait for changes.
+    /// Returns a watch on the group's leader.
     #[must_use]
     pub fn leader_info(&self) -> watch::Receiver<LeaderInfo> {
         self.leader_info.clone()
     }
 
-    /// How many entries this replica has still to apply, of those in its log and those that a leader has reported as committed.
-    /// `None` while this is unknown: on a follower until a leader has sent an append since the group was opened, on a leader
-    /// until a majority has answered. A replica that led before a restart leads again at once, with an unknown lag.
+    /// Returns the number of entries that this replica has yet to apply, counting those in its log
+    /// and those that a leader has reported as committed. `None` while the lag is unknown: on a
+    /// follower until the first append since the group was opened, and on a leader until a majority
+    /// has responded. A replica that was the leader before a restart resumes leading immediately,
+    /// with an unknown lag.
     #[must_use]
     pub fn lag_entries(&self) -> Option<u64> {
         let state = self.state.current();
@@ -359,10 +373,10 @@ impl RaftGroup {
         Some(highest_index.saturating_sub(state.last_applied.unwrap_or_default()))
     }
 
-    /// How far this replica's log reaches.
+    /// Returns the end position of this replica's log.
     ///
     /// # Errors
-    /// Errors of the store, and damage to the log.
+    /// Fails if the store cannot be read or the log is corrupt.
     pub fn log_end(&self) -> Result<LogEnd, storage::Error> {
         let Some(last) = self.log.last() else {
             return Ok(LogEnd::default());
@@ -380,23 +394,24 @@ impl RaftGroup {
         })
     }
 
-    /// Received appends that are not answered yet.
+    /// Returns the number of received appends that await a response.
     #[must_use]
     pub fn pending_appends(&self) -> usize {
         self.follower.pending_appends()
     }
 
-    /// The snapshot that this replica is receiving, if any.
+    /// Returns the progress of the snapshot being received, if any.
     #[must_use]
     pub fn incoming_snapshot(&self) -> Option<ReceiveProgress> {
         self.snapshots.progress()
     }
 
-    /// Answers a request of another replica. A request for a different replica id is rejected: a message for a removed replica
-    /// must never reach its replacement.
+    /// Handles a request from another replica. Requests for a different replica id are rejected: a
+    /// message for a removed replica must never reach its replacement.
     ///
     /// # Errors
-    /// The failure to send back.
+    /// Returns the failure to send back if the request is misaddressed, invalid or cannot be
+    /// served.
     pub async fn handle(&self, request: RaftRequest) -> Result<RaftResponse, Failure> {
         if request.replica != self.replica.0 {
             let message = "this node has a different replica of the shard";
@@ -410,15 +425,17 @@ impl RaftGroup {
             }
             Some(Body::Vote(bytes)) => self.voter.handle_vote(bytes).await,
             Some(Body::PreVote(bytes)) => self.voter.handle_pre_vote(bytes),
-            // Boxed, because it is rare and large: inline, the future of every append would be as large.
+            // Boxed, because this future is large and rare: inlining it would make the future of
+            // every append just as large.
             Some(Body::SnapshotChunk(bytes)) => Box::pin(self.snapshots.handle_chunk(bytes)).await,
-            None => Err(failure(Reason::Internal, "an empty request")),
+            None => Err(failure(Reason::Internal, "empty request")),
         };
         Ok(RaftResponse { body: body? })
     }
 
-    /// How long this replica has been without a sign of a leader and without answers from a majority of the voters. A leader
-    /// counts only the answers: its own heartbeats do not show that it is connected.
+    /// Returns how long this replica has had neither leader contact nor responses from a majority
+    /// of the voters. A leader counts only the responses: its own heartbeats do not prove that it
+    /// is connected.
     #[must_use]
     pub fn silence(&self) -> Duration {
         let quorum_silence = self.contact.quorum_silence();
@@ -428,13 +445,13 @@ impl RaftGroup {
         }
     }
 
-    /// Time since another replica last answered this one, or since this one was opened.
+    /// Returns the time since another replica last responded, or since this one was opened.
     #[must_use]
     pub fn silence_of(&self, replica: ReplicaId) -> Duration {
         self.contact.silence_of(replica)
     }
 
-    /// Stops the group and waits until it no longer writes. Then the same replica may be opened again.
+    /// Stops the group and waits until it no longer writes. The replica can then be reopened.
     pub async fn shutdown(&self) {
         self.states.close();
         if self.raft.shutdown().await.is_err() {

@@ -1,4 +1,4 @@
-//! When a group purges its log, and applies what it has deferred.
+//! Log purging, and periodic application of deferred entries.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,31 +10,33 @@ use super::super::log::LogRetention;
 use super::super::types::Metrics;
 use super::RaftGroup;
 
-/// How long a log purge waits until openraft has noted the current snapshot.
+/// Maximum time that a log purge waits for openraft to register the current snapshot.
 const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 impl RaftGroup {
-    /// Applies the entries that this replica deferred as a follower, and purges log entries that all replicas have. Call it
-    /// regularly: nothing else limits how old [`RaftGroup::view`] becomes, and log entries that stay longer are flushed from the
-    /// store's memory to its files.
+    /// Applies the entries that this replica deferred as a follower, and purges log entries that
+    /// all replicas have. Call this regularly: nothing else limits how stale [`RaftGroup::view`]
+    /// gets, and log entries that stay longer are flushed from the store's memory to its files.
     ///
     /// # Errors
-    /// As [`RaftGroup::collect`].
+    /// Same as [`RaftGroup::enforce_retention`].
     pub async fn catch_up(&self) -> Result<(), storage::Error> {
         let purged = self.purge(None).await?;
         if purged.is_none() && self.has_deferred.load(Ordering::Relaxed) {
-            // openraft's snapshot call applies all deferred entries first. An error ends the group and is visible in its state.
+            // openraft's snapshot call first applies all deferred entries. An error stops the group
+            // and shows up in its state.
             let _ = self.raft.get_snapshot().await;
         }
         Ok(())
     }
 
-    /// Purges the log entries that all replicas have, and those that exceed `keep`. Returns the index up to which openraft was
-    /// asked to purge, if any. Call it several times within [`Keep::age`]: the age of an entry counts from the last call before
-    /// the entry was written.
+    /// Purges the log entries that all replicas have, and those that exceed `retention`. Returns
+    /// the index up to which a purge was triggered, if any. Call this several times per
+    /// [`LogRetention::age_max`]: an entry's age is measured from the last call before it was
+    /// written.
     ///
     /// # Errors
-    /// What the store reports while generations that were replaced or never finished are removed.
+    /// Fails if the store cannot remove replaced or incomplete generations.
     pub async fn enforce_retention(
         &self,
         retention: LogRetention,
@@ -50,7 +52,8 @@ impl RaftGroup {
             let mut tracker = self.purge_tracker.lock();
             tracker.target(extent, needed_from, retention, Instant::now())
         };
-        // Only applied entries can be purged. A group that has applied nothing has no snapshot either.
+        // Only applied entries can be purged. A group that has applied nothing has no snapshot
+        // either.
         let up_to = target.min(self.state.current().last_applied);
         let Some(up_to) = up_to.filter(|_| up_to > extent.purged) else {
             return Ok(None);
@@ -61,7 +64,7 @@ impl RaftGroup {
         let wait = self.raft.wait(Some(SNAPSHOT_WAIT_MAX));
         let has_snapshot = |metrics: &Metrics| metrics.snapshot.is_some_and(|id| id.index >= up_to);
         if wait
-            .metrics(has_snapshot, "openraft has noted the current snapshot")
+            .metrics(has_snapshot, "openraft has registered the current snapshot")
             .await
             .is_err()
         {
@@ -74,7 +77,7 @@ impl RaftGroup {
         Ok(Some(up_to))
     }
 
-    /// The size of the log, in bytes.
+    /// Returns the size of the log in bytes.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
         self.purge_tracker.lock().retained_bytes(self.log.extent())

@@ -1,4 +1,4 @@
-//! The state of a group as the layers above see it.
+//! A group's state, as exposed to higher layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,66 +21,71 @@ use super::super::types::{LogId, Membership, Metrics, Raft, ServerState, Vote};
 pub enum Role {
     /// Leads the group and proposes entries.
     Leader,
-    /// Follows a leader, and votes.
+    /// Follows a leader and votes in elections.
     Follower,
     /// Has started an election.
     Candidate,
-    /// Receives entries but has no vote: not yet a member, or being added.
+    /// Receives entries but does not vote: not yet a member, or being added.
     Learner,
-    /// The group has ended. [`State::failed`] is set if it ended because of an error.
+    /// The group has stopped. [`State::failure`] is set if the cause was an error.
     Stopped,
 }
 
-/// Why a group stopped by itself.
+/// The reason that a group stopped on its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupFailure {
-    /// The log or the state is damaged. The replica never votes or acknowledges again, and must be renewed.
+    /// The log or the state is corrupt. The replica never votes or acknowledges again, and must be
+    /// replaced.
     Corrupt(String),
-    /// The store failed, or was written by a newer version. The node must end.
+    /// The store failed, or was written by a newer version. The node must exit.
     Store(String),
-    /// openraft's core ended for another reason, which is a bug. The supervisor may open the group again.
+    /// openraft's core stopped for another reason, which is a bug. The supervisor may reopen the
+    /// group.
     Crashed(String),
 }
 
-/// The state of a group as this replica knows it.
+/// This replica's view of the group's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
     /// The role of this replica.
     pub role: Role,
-    /// The newest term that this replica has seen. **Not unique to a leader**: in openraft two replicas may lead in one term,
-    /// one after the other, first the one with the lower replica id. Only the pair (term, replica id) is unique and rises.
+    /// The latest term that this replica has seen. **Not unique to a leader**: in openraft, two
+    /// replicas may lead in the same term, one after the other, starting with the lower replica id.
+    /// Only the pair (term, replica id) is unique and increasing.
     pub term: u64,
     /// The leader and its node, if known.
     pub leader: Option<(ReplicaId, NodeId)>,
-    /// Index of the last entry in its log.
+    /// Index of the last log entry.
     pub last_log: Option<u64>,
-    /// Index of the last committed entry that was given to the state. A follower may apply it later.
+    /// Index of the last committed entry passed to the state machine. A follower may defer applying
+    /// it.
     pub last_applied: Option<u64>,
-    /// Leader only: the state contains the first entry of the leader's own term, and so everything accepted before. After a
-    /// restart within its term it contains everything that the log held at the restart. Until then the leader must serve
-    /// neither reads nor attachments.
+    /// Leader only: whether the state contains the first entry of the leader's own term, and thus
+    /// everything accepted earlier. After a restart within the term, whether it contains everything
+    /// that was in the log at the restart. Until then, the leader must not serve reads or
+    /// attachments.
     pub applied_own_term: bool,
-    /// Leader only: time since a majority last answered.
+    /// Leader only: time since a majority last responded.
     pub quorum_age: Option<Duration>,
-    /// Leader only: up to which index the log of each other replica is known to agree.
+    /// Leader only: the match index of each other replica.
     pub matched: BTreeMap<ReplicaId, Option<u64>>,
     /// All members and their nodes.
     pub members: BTreeMap<ReplicaId, NodeId>,
-    /// The members with a vote. During a change of members, those of the old and the new set.
+    /// The voters. During joint consensus, the union of the old and new sets.
     pub voters: Vec<ReplicaId>,
-    /// The voters are changing: the old and the new set both count.
+    /// Whether the group is in joint consensus, where both the old and the new voters count.
     pub is_joint: bool,
     /// Index up to which the log has been purged.
     pub purged: Option<u64>,
-    /// The generation of the current state. It rises when a snapshot is installed; no effects are emitted for the changes in
-    /// that snapshot.
+    /// Generation of the current state. It increases when a snapshot is installed; no effects are
+    /// emitted for the changes in that snapshot.
     pub generation: u32,
-    /// Set when the group stopped by itself.
+    /// Set if the group stopped on its own.
     pub failure: Option<GroupFailure>,
 }
 
-/// The leader and the voters. These change seldom. Code that runs for every message, or waits for a change of leader, uses this
-/// instead of [`State`], which changes with every entry.
+/// The leader and the voters, which rarely change. Code that runs per message or waits for a leader
+/// change uses this instead of [`State`], which changes with every entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderInfo {
     /// See [`State::role`].
@@ -91,26 +96,28 @@ pub struct LeaderInfo {
     pub leader: Option<(ReplicaId, NodeId)>,
     /// See [`State::applied_own_term`].
     pub applied_own_term: bool,
-    /// Leader only: a majority has answered since this replica became the leader.
+    /// Leader only: whether a majority has responded since this replica became leader.
     pub has_quorum_ack: bool,
-    /// The nodes of [`State::voters`]. A node appears twice while a replica on it is renewed.
+    /// The nodes of [`State::voters`]. A node appears twice while a replica on it is being
+    /// replaced.
     pub voters: Vec<NodeId>,
 }
 
-/// How far the log of a replica reaches. Of several replicas, the one with the highest term, and then the highest index, has every
-/// entry that was committed on any of them.
+/// End position of a replica's log. Among several replicas, the one with the highest term, and then
+/// the highest index, has every entry that was committed on any of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogEnd {
     /// The term of the last entry.
     pub term: u64,
-    /// Its index.
+    /// The index of the last entry.
     pub index: u64,
-    /// The time of the newest batch in the log, milliseconds since the Unix epoch; 0 if the log has none any more.
+    /// Timestamp of the newest batch in the log, in milliseconds since the Unix epoch; 0 if no
+    /// batch remains.
     pub newest_ms: u64,
 }
 
 impl LeaderInfo {
-    /// The nodes of the voters, each once.
+    /// Returns the distinct nodes of the voters.
     #[must_use]
     pub fn voting_nodes(&self) -> BTreeSet<NodeId> {
         self.voters.iter().copied().collect()
@@ -118,16 +125,17 @@ impl LeaderInfo {
 }
 
 impl State {
-    /// Whether this replica leads and may serve reads and attachments.
+    /// Whether this replica is the leader and may serve reads and attachments.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         self.role == Role::Leader && self.applied_own_term
     }
 
-    /// Whether a replica's log is so close to this leader's log that it catches up during a short pause in proposals.
+    /// Whether a replica's log is close enough to this leader's to catch up during a short pause in
+    /// proposals.
     #[must_use]
     pub fn is_nearly_caught_up(&self, replica: ReplicaId) -> bool {
-        /// As many entries as a follower appends in a few round trips.
+        /// Roughly the number of entries that a follower appends in a few round trips.
         const LAG_ENTRIES_MAX: u64 = 1_000;
         let matched = self.matched.get(&replica).copied().flatten();
         self.role == Role::Leader
@@ -143,18 +151,20 @@ impl State {
     }
 }
 
-/// The vote and the last index in the log when the replica was opened. openraft's metrics do not contain them until its core
-/// has run.
+/// The vote and last log index at the time the replica was opened. openraft's metrics lack them
+/// until its core has run.
 ///
-/// A leader that is opened again within its term leads at once. It may have committed and answered all entries in its log, but
-/// its state may be older: only the part that was on disk is left. openraft would confirm reads of that old state.
+/// A leader that is reopened within its term resumes leading immediately. It may have committed and
+/// acknowledged every entry in its log, but its state may be older, because only the part that
+/// reached the disk survives. openraft would confirm reads of that stale state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RestartPoint {
     vote: Vote,
     last_log: Option<u64>,
 }
 
-/// Reads the state of a group. Each read builds a new [`State`]; for frequent reads use [`Lead`].
+/// Watches a group's state. Each read builds a new [`State`]; use [`LeaderInfo`] for frequent
+/// reads.
 #[derive(Clone)]
 pub struct StateWatch {
     metrics: watch::Receiver<Metrics>,
@@ -181,10 +191,10 @@ impl StateWatch {
         }
     }
 
-    /// The current state.
+    /// Returns the current state.
     #[must_use]
     pub fn current(&self) -> State {
-        // Check this first: metrics that are read after the end are final.
+        // Check this first: metrics read after the channel has closed are final.
         let is_closed = self.metrics.has_changed().is_err();
         let mut state = self.build_state(&self.metrics.borrow());
         if is_closed && state.role != Role::Stopped {
@@ -194,10 +204,11 @@ impl StateWatch {
         state
     }
 
-    /// Waits until `is_so` accepts the state, and returns that state. Wakes the caller at every entry.
+    /// Waits until the state satisfies `predicate`, and returns that state. Wakes the caller for
+    /// every entry.
     ///
     /// # Errors
-    /// [`Stopped`] when it has ended and will never be so.
+    /// [`Stopped`] if the group stops without satisfying `predicate`.
     pub async fn wait_for(&mut self, predicate: impl Fn(&State) -> bool) -> Result<State, Stopped> {
         loop {
             self.metrics.mark_unchanged();
@@ -211,7 +222,8 @@ impl StateWatch {
         }
     }
 
-    /// Leader only: index of the first log entry that another replica is not known to have.
+    /// Leader only: returns the index of the first log entry that another replica is not known to
+    /// have.
     pub(super) fn needed_from(&self) -> Option<u64> {
         let metrics = self.metrics.borrow();
         let replication = metrics.replication.as_ref()?;
@@ -219,7 +231,8 @@ impl StateWatch {
         let mut others = members.filter(|(id, _)| **id != metrics.id);
         let next = |last: Option<u64>| last.map_or(0, |last| last + 1);
         others.try_fold(next(metrics.last_log_index), |lowest, (id, _)| {
-            // A new leader's metrics do not contain the other replicas at first. The result is then unknown.
+            // A new leader's metrics initially lack the other replicas, in which case the result is
+            // unknown.
             let matched = replication.get(id)?;
             Some(lowest.min(next(matched.map(|id| id.index))))
         })
@@ -259,7 +272,7 @@ impl StateWatch {
 }
 
 impl RestartPoint {
-    /// Call it before anything is appended.
+    /// Must be called before anything is appended.
     pub(super) fn from_log(log: &LogStore) -> Self {
         Self {
             vote: log.vote(),
@@ -267,8 +280,8 @@ impl RestartPoint {
         }
     }
 
-    /// See [`State::applied_own_term`]. Compares the leader id, not only the term: two replicas may lead in one term, one after
-    /// the other.
+    /// See [`State::applied_own_term`]. Compares the leader id, not just the term: two replicas may
+    /// lead in the same term, one after the other.
     fn has_applied_own_term(&self, vote: Vote, applied: Option<LogId>) -> bool {
         let in_same_term = vote.leader_id == self.vote.leader_id;
         let has_caught_up = !in_same_term || applied.map(|id| id.index) >= self.last_log;
@@ -276,10 +289,11 @@ impl RestartPoint {
     }
 }
 
-/// Follows the leadership of a group until the group ends. Returns a receiver for it, and the task to run.
+/// Tracks a group's leadership until the group stops. Returns a receiver and the task that updates
+/// it.
 ///
-/// openraft's metrics change several times with every entry, and reading them each time would cost a large part of Raft's own
-/// work. Its server metrics change seldom.
+/// openraft's metrics change several times per entry, and reading every change would add a large
+/// fraction to Raft's own cost. Its server metrics rarely change.
 pub(super) fn watch_leadership(
     raft: &Raft,
     contact: LastContact,
@@ -326,7 +340,8 @@ pub(super) fn watch_leadership(
     (receiver, task)
 }
 
-/// `metrics` may be slightly older than `server`. They then change again, and this is called again.
+/// `metrics` may be slightly older than `server`. In that case they change again, which triggers
+/// another call.
 fn leader_info(server: &ServerMetrics, metrics: &Metrics, restart: RestartPoint) -> LeaderInfo {
     let membership = server.membership_config.membership();
     let role = role(server.state);

@@ -8,17 +8,17 @@ use bytes::Bytes;
 use super::super::types::codec::entry_bytes;
 use super::super::types::{BatchBytes, Entry, Payload};
 
-/// Consecutive entries; the last one is the last of the log.
+/// Consecutive entries, ending with the last entry of the log.
 pub(super) struct Cache {
     entries: VecDeque<Entry>,
     bytes: usize,
     bytes_max: usize,
-    /// Sum over all caches of the node.
+    /// Total size of all caches on the node.
     gauge: ::metrics::Gauge,
 }
 
 impl Cache {
-    /// Keeps at most `bytes_max`. An entry that is larger is not cached.
+    /// Creates a cache of at most `bytes_max` bytes. Larger entries are not cached.
     pub(super) fn new(bytes_max: usize) -> Self {
         Self {
             entries: VecDeque::new(),
@@ -31,8 +31,8 @@ impl Cache {
     /// Adds the next entry of the log.
     pub(super) fn push(&mut self, mut entry: Entry) {
         if let Payload::Normal(BatchBytes(bytes)) = &mut entry.payload {
-            // Copied, because it is a slice of the received frame. The slice would keep the whole frame in memory, which may be
-            // many times as large.
+            // Copy the payload, because it is a slice of the received frame and would keep the
+            // entire, possibly much larger, frame in memory.
             *bytes = Bytes::copy_from_slice(bytes);
         }
         let bytes = entry_bytes(&entry);
@@ -44,12 +44,14 @@ impl Cache {
         }
     }
 
-    /// Reads a range: fewer entries if they exceed `bytes_max`, but at least one. `None` if the first entry is not cached.
+    /// Reads a range, stopping early at `bytes_max` but returning at least one entry. Returns
+    /// `None` if the first entry is not cached.
     pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> Option<Vec<Entry>> {
         let first = self.first_index()?;
         let skip = usize::try_from(range.start.checked_sub(first)?).ok()?;
         let count = usize::try_from(range.end - range.start).ok()?;
-        // The cache and the log end with the same entry, so a range within the log ends within the cache.
+        // The cache and the log end with the same entry, so a range within the log ends within the
+        // cache.
         if skip + count > self.entries.len() {
             return None;
         }
@@ -62,14 +64,14 @@ impl Cache {
         Some(fitting.map(|(_, entry)| entry.clone()).collect())
     }
 
-    /// Removes the entries up to this index.
+    /// Removes all entries up to and including this index.
     pub(super) fn purge(&mut self, up_to: u64) {
         while self.first_index().is_some_and(|first| first <= up_to) {
             self.pop_front();
         }
     }
 
-    /// Removes the entries from this index on.
+    /// Removes all entries from this index onward.
     pub(super) fn truncate(&mut self, from: u64) {
         while self
             .entries

@@ -1,12 +1,14 @@
 //! A replica's log and vote.
 //!
-//! Promises: a vote is answered only after a sync that covers it, and an append when [`LogStore::when_synced`] says so. The log
-//! holds consecutive entries after the purge marker; a gap or a wrong checksum is an error, and is never skipped. When the log is
-//! opened, it is synced before the replica answers any request. Opening reads only the entries that the state does not have, so
-//! that a start does not take longer because of entries kept for slow followers. Reads never begin before the purge marker, where
-//! the store would have to step over deleted entries.
+//! Guarantees: a vote is acknowledged only after a sync that covers it, and an append only once
+//! [`LogStore::on_synced`] fires. The log holds consecutive entries after the purge marker; a gap
+//! or a bad checksum is an error and is never skipped. On open, the log is synced before the
+//! replica responds to any request. Opening reads only the entries that the state lacks, so entries
+//! retained for slow followers do not slow down startup. Reads never start before the purge marker,
+//! where the store would have to skip over deleted entries.
 //!
-//! [`cache`]: the newest entries. [`recovery`]: reads the log at a start. [`purge`]: the rule for how much of the log is kept.
+//! [`cache`] holds the newest entries, [`recovery`] reads the log at startup, and [`purge`] decides
+//! how much of the log is retained.
 
 mod cache;
 mod purge;
@@ -35,7 +37,7 @@ use super::types::codec::{self, entry_bytes};
 use super::types::{AppendRequest, Entry, LogId, Vote};
 use crate::syncer::Syncer;
 
-/// Upper limit for the usual sync time in election time-outs. A slower disk counts as hanging.
+/// Maximum typical sync time that election timeouts allow for. A slower disk is treated as hung.
 const TYPICAL_SYNC_MAX: Duration = Duration::from_millis(600);
 
 /// Maximum size of the entries in one append, in bytes; one entry always fits.
@@ -52,26 +54,28 @@ struct LogInner {
     first_error: FirstError,
     /// Locked while the store is written or scanned, so that a reader never sees half of a change.
     log: RwLock<Log>,
-    /// The last entry of the snapshot that is being installed, if any. The batch that installs it also clears the log.
+    /// Last entry of the snapshot being installed, if any. The batch that installs the snapshot
+    /// also clears the log.
     installing: Mutex<Option<LogId>>,
 }
 
-/// What is known of the log without reading the store.
+/// In-memory log state, available without reading the store.
 struct Log {
     purged: Option<LogId>,
-    /// Index of the first entry in the log, if there is one.
+    /// Index of the first entry in the log, if any.
     first: Option<u64>,
-    /// The last entry in the log; if the log is empty, the last purged entry.
+    /// The last entry in the log, or the last purged entry if the log is empty.
     last: Option<LogId>,
     cache: Cache,
     vote: Vote,
-    /// Bytes of all entries appended since the log was opened, and of those read at that time. The difference between two
-    /// values is what was appended in between.
+    /// Cumulative bytes of the entries read at open or appended since. The difference between two
+    /// readings is the amount appended in between.
     appended_bytes: u64,
 }
 
 impl LogStore {
-    /// Reads the entries after `applied`, the last entry in the state; rejects a damaged log; and makes the whole log durable.
+    /// Reads the entries after `applied` (the last entry in the state), rejects a corrupt log, and
+    /// makes the entire log durable.
     pub(super) async fn open(
         replica: ReplicaId,
         store: Arc<dyn Store>,
@@ -97,7 +101,7 @@ impl LogStore {
         Ok(opened)
     }
 
-    /// The first error of the group. Its other parts note theirs here, too.
+    /// Returns the group's first error. Its other components also record their errors here.
     pub(super) fn first_error(&self) -> &FirstError {
         &self.0.first_error
     }
@@ -111,7 +115,7 @@ impl LogStore {
         }
     }
 
-    /// The last entry, or the last purged one. It may not be durable yet.
+    /// Returns the last entry, or the last purged one. It may not be durable yet.
     pub(super) fn last(&self) -> Option<LogId> {
         self.0.log.read().last
     }
@@ -120,32 +124,35 @@ impl LogStore {
         self.0.log.read().vote
     }
 
-    /// Whether a vote would be durable in time: no sync has been running for longer than `time`, or than the syncs of an
-    /// election usually take on this disk.
+    /// Whether a vote would become durable in time: no sync has been running for longer than
+    /// `timeout` or the typical election sync time on this disk, whichever is greater.
     pub(super) fn can_sync_in_time(&self, timeout: Duration) -> bool {
         let since = self.0.syncer.outstanding_since();
         since.is_none_or(|since| since.elapsed() <= timeout.max(self.election_sync_time()))
     }
 
-    /// How long the syncs of an election usually take on this disk. A new leader sends its first heartbeat after two syncs: of
-    /// its vote and of its first entry. Each may wait for another sync that is running.
+    /// Returns the time that an election's syncs typically take on this disk. A new leader sends
+    /// its first heartbeat after two syncs, one for its vote and one for its first entry, and each
+    /// may queue behind a sync in progress.
     pub(super) fn election_sync_time(&self) -> Duration {
         self.0.syncer.stats().median_latency.min(TYPICAL_SYNC_MAX) * 4
     }
 
-    /// Call this before a snapshot up to `upto` is given to openraft. This silences openraft's purge: it purges the log up to
-    /// there without waiting for the install. After a crash in between, the log would no longer reach back to the old state. So
-    /// that purge is skipped, and [`LogStore::clear_for_snapshot`] does it.
+    /// Must be called before passing a snapshot that ends at `up_to` to openraft. openraft purges
+    /// the log up to that entry without waiting for the install, so a crash in between would leave
+    /// a gap between the old state and the log. That purge is therefore skipped, and
+    /// [`LogStore::clear_for_snapshot`] performs it instead.
     pub(super) fn begin_install(&self, up_to: Option<LogId>) {
         *self.0.installing.lock() = up_to;
     }
 
-    /// The install has ended, with success or not.
+    /// Marks the install as finished, whether or not it succeeded.
     pub(super) fn end_install(&self) {
         *self.0.installing.lock() = None;
     }
 
-    /// Writes `batch`, which switches to a snapshot up to `upto`, and clears the log up to there in the same write.
+    /// Writes `batch`, which switches to a snapshot that ends at `up_to`, and atomically clears the
+    /// log up to that entry.
     pub(super) fn clear_for_snapshot(&self, mut batch: Batch, up_to: LogId) -> Result<(), Error> {
         let mut log = self.0.log.write();
         self.0.purge_into(&log, &mut batch, up_to);
@@ -154,22 +161,22 @@ impl LogStore {
         Ok(())
     }
 
-    /// Calls `durable` when everything written so far is durable.
+    /// Calls `callback` once everything written so far is durable.
     pub(super) fn on_synced(&self, callback: impl FnOnce() + Send + 'static) {
         self.0.syncer.request(Box::new(callback));
     }
 
-    /// Returns when everything written so far is durable.
+    /// Waits until everything written so far is durable.
     pub(super) async fn sync(&self) -> Result<(), Error> {
         let (done, synced) = oneshot::channel();
         self.on_synced(move || {
-            // Ignored: the caller has stopped waiting.
+            // Fails only if the caller has stopped waiting.
             let _ = done.send(());
         });
-        // A failed sync ends the process, so it is never answered.
+        // A failed sync terminates the process, so its callback never runs.
         synced.await.map_err(|_| Error::Io {
             action: "syncing",
-            message: "the syncer has ended".to_owned(),
+            message: "the syncer has stopped".to_owned(),
         })
     }
 
@@ -177,9 +184,9 @@ impl LogStore {
         self.0.record_error(self.0.contains(&self.0.log.read(), id))
     }
 
-    /// Adds the entries that were left out between `prev_log_id` and the last entry, up to the maximum size of an append.
-    /// Returns false if the log may now hold different entries: openraft continues the appends of a deposed leader, and would
-    /// read entries that the new leader has written.
+    /// Fills in the entries omitted between `prev_log_id` and the last entry, up to the maximum
+    /// append size. Returns false if the log may now hold different entries: openraft continues a
+    /// deposed leader's appends, and would read entries written by the new leader.
     pub(super) fn fill_entries(&self, request: &mut AppendRequest) -> Result<bool, Error> {
         let log = self.0.log.read();
         // The vote is saved before the log is truncated for a new leader.
@@ -190,7 +197,7 @@ impl LogStore {
             Some(last) if !is_complete(request) => last.log_id,
             _ => return Ok(true),
         };
-        // Logs that have the same entry at an index also agree on all entries before it.
+        // Log matching property: logs with the same entry at an index agree on all earlier entries.
         if !self.0.record_error(self.0.contains(&log, last))? {
             return Ok(false);
         }
@@ -208,13 +215,14 @@ impl LogStore {
         self.0.read(&self.0.log.read(), range, bytes_max)
     }
 
-    /// Reads the entries to send to another replica: as many as fit if they are cached, otherwise only the last one.
+    /// Reads the entries to send to another replica: as many as fit if they are cached, otherwise
+    /// only the last one.
     ///
-    /// This corrects openraft 0.9, which finds the index up to which two logs agree by sending entries from different places.
-    /// The other replica has most of them. If it has the last entry, it has them all. If not, [`LogStore::complete`] reads the
-    /// others.
+    /// This works around openraft 0.9, which searches for the match index by sending entries from
+    /// various positions. The other replica already has most of them, and if it has the last one,
+    /// it has them all. Otherwise, [`LogStore::fill_entries`] reads the rest.
     pub(super) fn read_for_append(&self, start: u64, end: u64) -> Result<Vec<Entry>, Error> {
-        // See `LogParts::noted`.
+        // See `LogInner::record_error`.
         if let Some(error) = self.0.first_error.get() {
             return Err(error);
         }
@@ -225,7 +233,7 @@ impl LogStore {
         }
     }
 
-    /// The last purged entry.
+    /// Returns the last purged entry.
     pub(super) fn purged(&self) -> Option<LogId> {
         self.0.log.read().purged
     }
@@ -242,7 +250,7 @@ impl LogStore {
         self.sync().await
     }
 
-    /// Writes entries without sync.
+    /// Writes entries without syncing.
     pub(super) fn write_entries(
         &self,
         entries: impl IntoIterator<Item = Entry>,
@@ -254,7 +262,8 @@ impl LogStore {
         for entry in entries {
             let index = entry.log_id.index;
             if log.purged.is_some_and(|purged| index <= purged.index) {
-                // The state already has this entry. Only openraft's test suite does this, never openraft itself.
+                // The state already has this entry. Only openraft's test suite does this, never
+                // openraft itself.
                 continue;
             }
             if next.is_some_and(|next| next != index) {
@@ -269,7 +278,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// Removes the entries from this index on.
+    /// Removes all entries from this index onward.
     pub(super) fn truncate_from(&self, from: u64) -> Result<(), Error> {
         let mut log = self.0.log.write();
         let last = match (log.first, from.checked_sub(1)) {
@@ -286,8 +295,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Removes the entries up to this one. While a snapshot up to there is being installed, it does nothing; see
-    /// [`LogStore::begin_install`].
+    /// Removes all entries up to and including this one. Does nothing while a snapshot that ends
+    /// there is being installed; see [`LogStore::begin_install`].
     pub(super) fn purge_up_to(&self, up_to: LogId) -> Result<(), Error> {
         if *self.0.installing.lock() == Some(up_to) {
             return Ok(());
@@ -310,7 +319,8 @@ impl LogInner {
         Ok(entries.first().is_some_and(|entry| entry.log_id == id))
     }
 
-    /// Records an error for a caller that cannot report it to openraft. [`LogStore::read_for_append`] returns it the next time.
+    /// Records an error for a caller that cannot report it to openraft. The next
+    /// [`LogStore::read_for_append`] returns it.
     fn record_error<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         result.inspect_err(|error| self.first_error.record(error))
     }
@@ -331,7 +341,8 @@ impl LogInner {
             Bound::Excluded(&end) => end,
             Bound::Unbounded => u64::MAX,
         };
-        // openraft may ask for a range beyond either end of the log. Within the log no entry may be missing.
+        // openraft may request a range that extends past either end of the log. Within the log, no
+        // entry may be missing.
         let (Some(first), Some(last)) = (log.first, log.last) else {
             return Ok(Vec::new());
         };
@@ -345,7 +356,7 @@ impl LogInner {
         }
     }
 
-    /// Reads a range that is in the log, but fewer entries if they exceed `bytes_max`. Every entry is checked.
+    /// Reads and verifies a range within the log, stopping early at `bytes_max`.
     fn scan(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<Entry>, Error> {
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;
@@ -405,7 +416,8 @@ impl Log {
     }
 }
 
-/// The log of a new replica whose state ends with `last`: its vote, and the first entry after that.
+/// Builds the log of a new replica whose state ends with `last`: its vote and the first entry after
+/// that.
 pub(super) fn initial_log_batch(
     replica: ReplicaId,
     last: LogId,
@@ -429,7 +441,7 @@ fn put(batch: &mut Batch, key: &Key<'_>, value: &impl codec::Codec) {
     batch.put(Column::Log, key, value);
 }
 
-/// Whether no entry is left out; see [`LogStore::complete`].
+/// Whether the request omits no entries; see [`LogStore::fill_entries`].
 pub(super) fn is_complete(request: &AppendRequest) -> bool {
     let first = request.entries.first().map(|entry| entry.log_id.index);
     let next = request.prev_log_id.map_or(0, |prev| prev.index + 1);

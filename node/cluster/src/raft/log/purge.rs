@@ -1,14 +1,14 @@
-//! How much of a log is kept: the entries that another replica may lack, limited by size and by age.
+//! Log retention: keeps the entries that another replica may lack, up to a size and an age limit.
 //!
-//! The limits also apply if a slow follower still needs the entries: data that was deleted from the state must not stay in the
-//! log (contract C5). Such a follower gets a snapshot.
+//! The limits apply even if a slow follower still needs the entries, because data deleted from the
+//! state must not remain in the log (contract C5). Such a follower gets a snapshot instead.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The range and size of a log, as [`Collector`] needs them.
+/// The range and size of a log, as input to [`PurgeTracker`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extent {
     pub last: Option<u64>,
@@ -16,7 +16,7 @@ pub(crate) struct Extent {
     pub appended_bytes: u64,
 }
 
-/// The limits of a log.
+/// Retention limits of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRetention {
     /// Entries older than this are purged.
@@ -25,18 +25,18 @@ pub struct LogRetention {
     pub bytes_max: u64,
 }
 
-/// The age of entries from before the log was opened is unknown. They count as old after this time. Until then, replicas of a
-/// restarted cluster can catch up from the log.
+/// Maximum retention of entries written before the log was opened, whose age is unknown. Until it
+/// expires, the replicas of a restarted cluster can catch up from the log.
 const RECOVERED_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// Maximum number of samples. When there are more, pairs of samples are merged.
+/// Maximum number of samples. Beyond it, adjacent samples are merged in pairs.
 const SAMPLES_MAX: usize = 256;
 
-/// Records when each part of a log was written. Each call adds one sample.
+/// Tracks when each range of a log was written. Each call adds one sample.
 #[derive(Debug)]
 pub(crate) struct PurgeTracker {
     samples: VecDeque<Sample>,
-    /// [`Extent::appended_bytes`] when the last purged entry was the last of the log.
+    /// [`Extent::appended_bytes`] at the time the last purged entry was the end of the log.
     purged_bytes: u64,
     last_sampled_at: Instant,
     /// The last index when the log was opened.
@@ -50,7 +50,7 @@ struct Sample {
     index: u64,
     /// The covered entries were written after this time.
     since: Instant,
-    /// [`Extent::appended_bytes`] when `index` was the last of the log.
+    /// [`Extent::appended_bytes`] at the time `index` was the end of the log.
     appended_bytes: u64,
 }
 
@@ -68,8 +68,8 @@ impl PurgeTracker {
         tracker
     }
 
-    /// The index up to which the log should be purged, if other replicas may lack the entries from `needed_from` on. Without
-    /// `keep`, all those entries stay.
+    /// Returns the index up to which the log should be purged, given that other replicas may lack
+    /// the entries from `needed_from` onward. Without `retention`, all of those entries are kept.
     pub(crate) fn target(
         &mut self,
         extent: Extent,
@@ -79,8 +79,8 @@ impl PurgeTracker {
     ) -> Option<u64> {
         self.record_sample(extent, now);
         let expired = retention.and_then(|retention| self.last_expired(extent, retention, now));
-        // The last entry stays even if all replicas have it. With it, a leader that is opened again can find out that no
-        // follower lacks anything. Without it, the leader would start by sending snapshots.
+        // Keep the last entry even if all replicas have it. It lets a reopened leader discover that
+        // all followers are up to date; without it, the leader would start by sending snapshots.
         let needed_from = needed_from.min(extent.last.unwrap_or_default());
         let target = expired.max(needed_from.checked_sub(1));
         target.filter(|_| target > extent.purged)
@@ -107,7 +107,7 @@ impl PurgeTracker {
         self.samples.retain(|sample| sample.index > up_to);
     }
 
-    /// The size of the log, in bytes.
+    /// Returns the size of the log in bytes.
     pub(crate) fn retained_bytes(&self, extent: Extent) -> u64 {
         extent.appended_bytes.saturating_sub(self.purged_bytes)
     }
@@ -134,7 +134,8 @@ impl PurgeTracker {
 
     fn downsample(&mut self) {
         let all: Vec<Sample> = self.samples.drain(..).collect();
-        // A merged sample gets the older time of the two, so that no entry is kept for too long.
+        // A merged sample gets the older of the two times, so that no entry is retained for too
+        // long.
         self.samples = all
             .chunks(2)
             .map(|pair| Sample {

@@ -1,4 +1,4 @@
-//! Reads a log when its replica is opened: only the entries that the state does not have.
+//! Loads a log when its replica is opened, reading only the entries that the state lacks.
 
 use roost_base::types::ReplicaId;
 use roost_state::storage::keys::{Key, log_entries};
@@ -9,7 +9,8 @@ use super::super::types::{LogId, Vote};
 use super::cache::Cache;
 use super::{Log, corrupt, gap_error, open_entry};
 
-/// Rejects a log that is damaged or has gaps, or that does not contain `applied`, the last entry in the state.
+/// Loads the log. Fails if it is corrupt, has gaps, or does not contain `applied`, the last entry
+/// in the state.
 pub(super) fn recover(
     replica: ReplicaId,
     store: &dyn Store,
@@ -27,7 +28,7 @@ pub(super) fn recover(
         appended_bytes: 0,
     };
     let after_marker = purged.map_or(0, |id| id.index + 1);
-    // The last applied entry is read too: it shows that the log and the state belong together.
+    // Also read the last applied entry, to verify that the log matches the state.
     let in_log = applied.filter(|applied| applied.index >= after_marker);
     let start = in_log.map_or(after_marker, |applied| applied.index);
     let rows = store.scan(Column::Log, log_entries(replica, start..u64::MAX));
@@ -35,10 +36,10 @@ pub(super) fn recover(
         let (key, value) = row?;
         let entry = open_entry(&key, value, index)?;
         if Some(entry.log_id) <= log.last {
-            return Err(corrupt("its entries are not in order"));
+            return Err(corrupt("the entries are not in order"));
         }
         if in_log.is_some_and(|applied| applied.index == index && applied != entry.log_id) {
-            return Err(corrupt("it does not contain the last entry of the state"));
+            return Err(corrupt("the last applied entry is not in the log"));
         }
         log.append(entry);
     }

@@ -1,4 +1,4 @@
-//! The log over the store in memory: recovery, damage, gaps, and the log after a crash.
+//! Tests of the log on the in-memory store: recovery, corruption, gaps and crashes.
 
 #![allow(clippy::unwrap_used)]
 
@@ -23,14 +23,14 @@ async fn open(disk: &MemoryStore) -> Result<LogStore, Error> {
     open_with_applied(disk, None).await
 }
 
-/// Opens the log of a state whose last entry is `applied`.
+/// Opens the log for a state whose last entry is `applied`.
 async fn open_with_applied(disk: &MemoryStore, applied: Option<LogId>) -> Result<LogStore, Error> {
     let store: Arc<dyn Store> = Arc::new(disk.clone());
     let syncer = Arc::new(Syncer::inline(store.clone(), |error| panic!("{error}")));
     LogStore::open(REPLICA, store, syncer, 1 << 20, applied).await
 }
 
-/// A log with entries 0 to 9.
+/// Creates a log with entries 0 to 9.
 async fn log_with_ten_entries() -> (MemoryStore, LogStore) {
     let disk = MemoryStore::new();
     let mut log = open(&disk).await.unwrap();
@@ -64,7 +64,7 @@ async fn entries_and_votes_survive_crash() {
     assert_eq!(entries, (0..10).map(entry).collect::<Vec<_>>());
 }
 
-/// Recovered entries are synced before the replica can answer a request with them.
+/// Recovered entries are synced before the replica can acknowledge them.
 #[tokio::test]
 async fn recovered_entries_are_synced_at_open() {
     let disk = MemoryStore::new();
@@ -91,7 +91,7 @@ async fn purge_and_truncation_survive_crash() {
     }
 }
 
-/// An append of the entries from `start` to `end`, as openraft builds it.
+/// Builds an append of the entries from `start` to `end`, as openraft does.
 async fn append_request(log: &mut LogStore, start: u64, end: u64) -> AppendRequest {
     AppendRequest {
         vote: Vote::new_committed(1, 1),
@@ -101,8 +101,9 @@ async fn append_request(log: &mut LogStore, start: u64, end: u64) -> AppendReque
     }
 }
 
-/// Goal: an append is limited in bytes and never empty, whether its entries are cached or are read later because the other
-/// replica lacks them. Method: entries of which two fill an append, and one that is larger.
+/// An append is limited in size and never empty, whether its entries are cached or are filled in
+/// later because the other replica lacks them. The test uses entries of which two fill an append,
+/// and one oversized entry.
 #[tokio::test]
 async fn append_is_size_limited_and_never_empty() {
     let disk = MemoryStore::new();
@@ -129,7 +130,8 @@ async fn append_is_size_limited_and_never_empty() {
     assert_eq!(indexes(&append.entries), [6]);
 }
 
-/// Goal: an append is not completed with entries that another leader has written since, nor if some have been purged.
+/// An append is not filled in if another leader has since overwritten its entries, or if some of
+/// them were purged.
 #[tokio::test]
 async fn append_is_not_filled_from_changed_log() {
     let (_, mut log) = log_with_ten_entries().await;
@@ -159,7 +161,8 @@ async fn append_is_not_filled_from_changed_log() {
     assert!(!log.fill_entries(&mut last_only.clone()).unwrap());
 }
 
-/// Goal: damage that is found while an append is completed ends the group, though this code cannot report it to openraft.
+/// Corruption found while filling in an append stops the group, even though that code cannot report
+/// it to openraft directly.
 #[tokio::test]
 async fn corruption_is_reported_on_next_append() {
     let (disk, _) = log_with_ten_entries().await;
@@ -191,8 +194,9 @@ async fn rejects_gap_on_open_and_read() {
     assert!(is_corrupt(&open(&disk).await));
 }
 
-/// Goal: opening a log reads only the entries that the state does not have. It detects damage there, and a log that does not
-/// belong to the state. Method: the state ends with entry 6, and entries before and after it are damaged or removed.
+/// Opening a log reads only the entries that the state lacks. It detects corruption in those, and a
+/// log that does not match the state. The state ends with entry 6, and entries on either side of it
+/// are corrupted or removed.
 #[tokio::test]
 async fn open_reads_only_unapplied_entries() {
     let applied = Some(log_id(1, 1, 6));
@@ -230,7 +234,8 @@ async fn open_reads_only_unapplied_entries() {
     ));
 }
 
-/// Missing entries at the start of the log are a gap too, unless the purge marker covers them.
+/// Missing entries at the start of the log also count as a gap, unless the purge marker covers
+/// them.
 #[tokio::test]
 async fn rejects_missing_first_entry() {
     let (disk, _) = log_with_ten_entries().await;
@@ -256,8 +261,9 @@ async fn rejects_corrupt_vote() {
     assert!(is_corrupt(&open(&disk).await));
 }
 
-/// openraft purges the log for a snapshot without waiting for the install. The install's own batch does the purge instead.
-/// After a crash in between, the log would otherwise not reach back to the old state.
+/// openraft purges the log for a snapshot without waiting for the install, so the install's own
+/// batch performs the purge instead. Otherwise, a crash in between would leave a gap between the
+/// old state and the log.
 #[tokio::test]
 async fn snapshot_purge_is_deferred_until_install() {
     let (_, mut log) = log_with_ten_entries().await;

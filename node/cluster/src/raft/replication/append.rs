@@ -1,15 +1,16 @@
-//! Appends to another replica, and three corrections of openraft 0.9.
+//! Sends appends to another replica, with three workarounds for openraft 0.9.
 //!
-//! openraft cancels an append that is not answered within a fixed time, and sends the same entries again. On a slow link the
-//! copies would use up the bandwidth that the first append needs, and none would ever arrive. But an append that was sent does
-//! arrive, or its connection breaks. So entries are sent once, and a repeated request waits for the answer to the first one.
+//! First, openraft cancels an append that gets no response within a fixed time, and resends the
+//! same entries. On a slow link, the duplicates would consume the bandwidth that the first append
+//! needs, and none would ever arrive. An append that was sent either arrives or its connection
+//! breaks, so entries are sent only once, and a retry waits for the response to the original.
 //!
-//! openraft also finds the index up to which a follower's log agrees with a new leader's by sending entries from different
-//! places. The follower has most of them. So the follower is first asked how far its log reaches, and only the entries that it
-//! lacks are read and sent.
+//! Second, openraft searches for a follower's match index after an election by sending entries from
+//! various positions, most of which the follower already has. Instead, the follower is first probed
+//! for the end of its log, and only the missing entries are read and sent.
 //!
-//! And openraft sends an append without entries after each commit, which a follower can mostly do without
-//! ([`Appends::is_needless`]).
+//! Third, openraft sends an empty append after each commit, which a follower rarely needs
+//! ([`AppendSender::is_redundant`]).
 
 use std::time::Duration;
 
@@ -26,22 +27,23 @@ use super::super::types::{AppendRequest, AppendResponse, LogId, Vote, VoteReques
 use super::remote::{CallError, Remote};
 use crate::peer::Lane;
 
-/// Time-out for one append, after which the entries are sent again. It is only a safeguard: data lost on the way breaks the
-/// connection, which ends the append at once.
+/// Timeout for one append, after which the entries are resent. This is only a safeguard: data loss
+/// in transit breaks the connection, which fails the append immediately.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Up to this size, entries are sent without asking first: they take no longer than the question.
+/// Maximum size of entries that are sent without probing first, because sending them takes no
+/// longer than the probe.
 const UNPROBED_BYTES_MAX: usize = 8 * 1024;
 
-/// Sends appends to one replica, one after the other.
+/// Sends appends to one replica, one at a time.
 pub(crate) struct AppendSender {
     remote: Remote,
     log: LogStore,
-    /// The append that has been sent and not yet answered.
+    /// The append that is awaiting its response.
     in_flight: Option<InFlightAppend>,
-    /// When the last successful append was sent; `None` if an append has failed since.
+    /// Send time of the last successful append, or `None` if an append has failed since.
     last_success_at: Option<Instant>,
-    /// The last entry of the other replica's log, if it is known.
+    /// The last entry in the other replica's log, if known.
     remote_last: Option<LogId>,
 }
 
@@ -56,7 +58,8 @@ impl AppendSender {
         }
     }
 
-    /// Sends an append, unless it is needless. If the caller drops the future and calls again, the same append continues.
+    /// Sends an append, unless it is redundant. If the caller drops the future and calls again, the
+    /// same append resumes.
     pub(crate) async fn send(
         &mut self,
         request: &AppendRequest,
@@ -75,7 +78,8 @@ impl AppendSender {
         if result.is_ok() {
             self.remote.record_core_response();
         }
-        // The time when the append was sent, not when its answer was read: the answer may have waited here for long.
+        // Use the send time rather than the time the response was read, which may be much later
+        // than its arrival.
         self.last_success_at = match result {
             Ok((sent_at, AppendResponse::Success)) => Some(sent_at),
             _ => None,
@@ -86,16 +90,17 @@ impl AppendSender {
         result.map(|(_, response)| response)
     }
 
-    /// Whether the follower can do without this append. openraft sends an append without entries after each commit, and the
-    /// next entries wait for its answer. But only the leader's state is read, so a follower may learn of a commit with the next
-    /// entries or the next heartbeat. openraft also takes the answer as proof that the follower is alive and agrees. That proof
-    /// is then older than openraft assumes, by at most half a heartbeat interval.
+    /// Whether this append can be skipped. openraft sends an empty append after each commit, and
+    /// the next entries wait for its response. Only the leader's state is read, though, so a
+    /// follower can learn of a commit from the next entries or heartbeat. openraft also treats the
+    /// response as proof that the follower is alive and in agreement; that proof is then at most
+    /// half a heartbeat interval older than openraft assumes.
     fn is_redundant(&self, request: &AppendRequest) -> bool {
         let is_recent = |at: Instant| at.elapsed() < self.remote.timing.heartbeat / 2;
         request.entries.is_empty() && self.last_success_at.is_some_and(is_recent)
     }
 
-    /// Returns when the entries were sent, and the answer.
+    /// Sends the entries, and returns the send time and the response.
     async fn send_entries(
         &mut self,
         request: &AppendRequest,
@@ -118,7 +123,8 @@ impl AppendSender {
         let in_flight = self.in_flight.insert(in_flight);
         let (sent_at, result) = tokio::select! {
             outcome = in_flight.wait(request) => outcome,
-            // The entries are not sent again. Without another sign of its leader the follower would start an election.
+            // The entries are not resent, so without other leader contact the follower would start
+            // an election.
             higher = wait_for_higher_vote(&self.remote, request, deadline), if is_retry => {
                 let response = AppendResponse::HigherVote(higher);
                 (Instant::now(), Ok(AppendOutcome { response, remote_last: None }))
@@ -134,7 +140,7 @@ impl AppendSender {
     }
 }
 
-/// Shows the other replica that this one leads. Returns only if the other replica answers with a higher vote.
+/// Sends a heartbeat to the other replica. Completes only if it responds with a higher vote.
 async fn wait_for_higher_vote(
     remote: &Remote,
     request: &AppendRequest,
@@ -147,13 +153,14 @@ async fn wait_for_higher_vote(
     }
 }
 
-/// An append that has been sent and not yet answered. Dropping it cancels the append.
+/// An append that is awaiting its response. Dropping it cancels the append.
 struct InFlightAppend {
     vote: Vote,
     prev: Option<LogId>,
     last: Option<LogId>,
     sent_at: Instant,
-    /// Never locked. openraft requires its networks to be `Sync`, and the mutex makes the future `Sync`.
+    /// Never locked. openraft requires its networks to be `Sync`, and the mutex makes the future
+    /// `Sync`.
     response: Mutex<BoxFuture<'static, Result<AppendOutcome, CallError>>>,
 }
 
@@ -171,14 +178,15 @@ impl InFlightAppend {
         }
     }
 
-    /// Whether the answer to this append is also valid for `request`. Entries of one leader that follow the same entry are
-    /// equal, as far as both requests go.
+    /// Whether the response to this append is also valid for `request`. Two appends from the same
+    /// leader that follow the same entry are identical where they overlap.
     fn covers(&self, request: &AppendRequest) -> bool {
         (self.vote, self.prev) == (request.vote, request.prev_log_id)
     }
 
-    /// Returns when the append was sent, and its answer, adapted to `request`, which may have more entries. The caller may drop
-    /// this future and call again. After it has returned, do not call it again.
+    /// Returns the send time and the response, adjusted for `request`, which may have more entries.
+    /// The caller may drop this future and call again, but must not call again once it has
+    /// completed.
     async fn wait(
         &mut self,
         request: &AppendRequest,
@@ -197,11 +205,12 @@ impl InFlightAppend {
 /// The result of an append.
 struct AppendOutcome {
     response: AppendResponse,
-    /// The last entry of the other replica's log, if it is known.
+    /// The last entry in the other replica's log, if known.
     remote_last: Option<LogId>,
 }
 
-/// Sends those of the entries that the other replica lacks. If its log `ends_before` them, sends all without asking first.
+/// Sends the entries that the other replica lacks. `is_next` means that they directly follow the
+/// end of its log, so they are all sent without probing.
 async fn deliver(
     remote: Remote,
     log: LogStore,
@@ -234,8 +243,8 @@ async fn deliver(
     })
 }
 
-/// Asks how many of these entries the other replica has. Returns that as the answer to the append, or `None` if entries must be
-/// sent.
+/// Probes how many of these entries the other replica already has. Returns the result as the
+/// append's response, or `None` if entries must be sent.
 async fn probe_follower(
     remote: &Remote,
     log: &LogStore,
@@ -246,8 +255,8 @@ async fn probe_follower(
     let vote_response = remote.pre_vote(&probe, remote.timing.election_min).await?;
     let last = vote_response.last_log_id;
     if last < prev {
-        // The follower's log is shorter than this leader knew it to be. A newer leader may have truncated it. An append without
-        // entries makes the follower's core check that.
+        // The follower's log is shorter than this leader expected, so a newer leader may have
+        // truncated it. An empty append makes the follower's core check that.
         let probe = empty_append(request.vote, prev, request.leader_commit);
         let response = remote.append(Lane::Control, &probe, APPEND_TIMEOUT).await?;
         let is_rejected = response != AppendResponse::Success;
@@ -256,7 +265,7 @@ async fn probe_follower(
             remote_last: None,
         }));
     }
-    // Logs that have the same entry at an index also agree on all entries before it.
+    // Log matching property: logs with the same entry at an index agree on all earlier entries.
     let Some(common) = last
         .min(last_requested)
         .filter(|common| Some(*common) != prev)
@@ -266,7 +275,8 @@ async fn probe_follower(
     if Some(common) != last_requested && !log.contains(common)? {
         return Ok(None);
     }
-    // The follower may not have synced these entries yet. It answers this append only after the sync.
+    // The follower may not have synced these entries yet. It responds to this append only after the
+    // sync.
     let probe = empty_append(request.vote, Some(common), request.leader_commit);
     let response = match remote.append(Lane::Control, &probe, APPEND_TIMEOUT).await? {
         AppendResponse::Success if Some(common) < last_requested => {
@@ -282,7 +292,8 @@ async fn probe_follower(
     }))
 }
 
-/// An append without entries. It shows that its sender leads, and asks whether the other replica has the entry `prev`.
+/// Builds an empty append, which asserts the sender's leadership and checks whether the other
+/// replica has the entry `prev`.
 pub(crate) fn empty_append(
     vote: Vote,
     prev: Option<LogId>,
@@ -296,7 +307,7 @@ pub(crate) fn empty_append(
     }
 }
 
-/// The last entry of a log that has accepted this request.
+/// Returns the last entry of a log that has accepted this request.
 fn last_log_id_after(request: &AppendRequest) -> Option<LogId> {
     let last = request.entries.last().map(|entry| entry.log_id);
     last.or(request.prev_log_id)

@@ -1,4 +1,4 @@
-//! The receiving side of replication: appends and heartbeats of a leader.
+//! The receiving side of replication: handles a leader's appends and heartbeats.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,11 +14,11 @@ use super::super::types::codec::{decode_message, encode_message};
 use super::super::types::{AppendRequest, Raft, Vote};
 use super::last_contact::LastContact;
 
-/// Maximum number of appends that wait in a group. A leader sends entries to a follower one append at a time, but its
-/// heartbeats continue. They must not pile up while the disk hangs.
+/// Maximum number of pending appends per group. A leader sends entries to a follower one append at
+/// a time, but its heartbeats continue and must not pile up while the disk hangs.
 const PENDING_APPENDS_MAX: usize = 8;
 
-/// The parts of this replica that its exchange with other replicas needs. Cheap to clone.
+/// The components of this replica needed to communicate with other replicas. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Local {
     pub raft: Raft,
@@ -27,11 +27,12 @@ pub(crate) struct Local {
     pub timing: Timing,
 }
 
-/// Answers the leader of this replica.
+/// Handles requests from this replica's leader.
 pub(crate) struct Follower {
     local: Local,
     append_permits: Semaphore,
-    /// The highest committed index that a leader has reported since this replica was opened; 0 if none has.
+    /// Highest commit index that a leader has reported since this replica was opened, or 0 if none
+    /// has.
     known_committed: AtomicU64,
 }
 
@@ -58,7 +59,7 @@ impl Follower {
         needed_from: u64,
     ) -> Result<Bytes, Failure> {
         let Ok(_permit) = self.append_permits.try_acquire() else {
-            return Err(failure(Reason::Overloaded, "too many appends are waiting"));
+            return Err(failure(Reason::Overloaded, "too many pending appends"));
         };
         let request: AppendRequest = decode_message("append", bytes).map_err(decode_failure)?;
         let committed = request.leader_commit.map_or(0, |id| id.index);
@@ -71,19 +72,20 @@ impl Follower {
         Ok(encode_message(&response.map_err(stopped_failure)?))
     }
 
-    /// Whether the sender of an append leads: it does, unless this replica has seen a newer vote.
+    /// Whether an append's sender is the leader, which holds unless this replica has seen a newer
+    /// vote.
     fn is_from_leader(&self, vote: Vote) -> bool {
         let local_vote = self.local.raft.metrics().borrow().vote;
         vote.partial_cmp(&local_vote)
             .is_some_and(|order| order.is_ge())
     }
 
-    /// Whether this replica follows the sender of the heartbeat, could store its entries, and knows what is committed. This
-    /// does not ask openraft's core.
+    /// Handles a heartbeat without involving openraft's core. Returns whether this replica follows
+    /// the sender, could store its entries, and knows the commit index.
     pub(crate) fn handle_heartbeat(&self, heartbeat: &Heartbeat) -> bool {
         let vote = Vote::new_committed(heartbeat.term, heartbeat.leader);
         let server = self.local.raft.server_metrics();
-        // When the core has died, the channel still contains its last value.
+        // If the core has died, the channel still holds its last value.
         let is_following = server.has_changed().is_ok() && server.borrow().vote == vote;
         if is_following {
             self.local.contact.record_leader_contact();

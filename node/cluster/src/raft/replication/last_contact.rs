@@ -1,5 +1,6 @@
-//! When the other replicas last answered this one. This decides whether the replica starts an election, grants a pre-vote, or
-//! may continue to lead. Also stores the index from which other replicas may still need the log.
+//! Tracks when the other replicas last responded. This determines whether the replica starts an
+//! election, grants a pre-vote, or may remain leader. Also stores the index from which other
+//! replicas may still need the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 
 use super::super::types::{Membership, StoredMembership};
 
-/// See the module. Cheap to clone. Has one row for each replica that is or was a member.
+/// Last contact times, with one entry per current or former member. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct LastContact {
     me: ReplicaId,
@@ -20,13 +21,15 @@ pub(crate) struct LastContact {
 
 #[derive(Debug)]
 struct ContactState {
-    /// When the group was opened. A replica that has never answered counts as if it had answered then.
+    /// Time at which the group was opened. It stands in for the last response of a replica that has
+    /// never responded.
     opened_at: Instant,
-    /// When each other replica last answered.
+    /// Time of each other replica's last response.
     responses: BTreeMap<ReplicaId, Instant>,
-    /// When openraft's core on each other replica last answered the core here. Most heartbeats bypass both cores.
+    /// Time at which openraft's core on each other replica last responded to the local core. Most
+    /// heartbeats bypass both cores.
     core_responses: BTreeMap<ReplicaId, Instant>,
-    /// The last sign of a leader, or of a candidate that has this replica's vote.
+    /// Time of the last contact from a leader, or from a candidate that this replica voted for.
     leader_contact: Instant,
     members: Arc<StoredMembership>,
     needed_from: u64,
@@ -49,12 +52,12 @@ impl LastContact {
         }
     }
 
-    /// Call this when another replica has answered.
+    /// Records a response from another replica.
     pub(crate) fn record_response(&self, replica: ReplicaId) {
         self.state.lock().responses.insert(replica, Instant::now());
     }
 
-    /// Call this when openraft's core on another replica has answered the core here.
+    /// Records a response from openraft's core on another replica to the local core.
     pub(crate) fn record_core_response(&self, replica: ReplicaId) {
         self.state
             .lock()
@@ -62,8 +65,8 @@ impl LastContact {
             .insert(replica, Instant::now());
     }
 
-    /// Whether the cores of all connected members have answered within `time`. A member is connected if it has answered
-    /// anything within `lately`.
+    /// Whether the cores of all connected members have responded within `window`. A member is
+    /// connected if it has responded to anything within `contact_window`.
     pub(crate) fn have_cores_responded(&self, contact_window: Duration, window: Duration) -> bool {
         let state = self.state.lock();
         let mut members = state
@@ -77,7 +80,7 @@ impl LastContact {
         })
     }
 
-    /// Call this at each sign of a leader, or of a candidate that has this replica's vote.
+    /// Records contact from a leader, or from a candidate that this replica voted for.
     pub(crate) fn record_leader_contact(&self) {
         self.state.lock().leader_contact = Instant::now();
     }
@@ -86,12 +89,13 @@ impl LastContact {
         self.state.lock().members = Arc::clone(members);
     }
 
-    /// Sets the index before which all replicas have the log durably. The leader computes it and reports it to its followers.
+    /// Sets the index before which the log is durable on all replicas. The leader computes it and
+    /// reports it to its followers.
     pub(crate) fn set_needed_from(&self, index: u64) {
         self.state.lock().needed_from = index;
     }
 
-    /// Index of the first log entry that another replica may lack, as far as is known; 0 if nothing is known.
+    /// Returns the index of the first log entry that another replica may lack, or 0 if unknown.
     pub(crate) fn needed_from(&self) -> u64 {
         self.state.lock().needed_from
     }
@@ -100,7 +104,7 @@ impl LastContact {
         is_recent(&self.state.lock().responses, replica, window)
     }
 
-    /// The other members that have not answered within `time`, and their nodes.
+    /// Returns the other members that have not responded within `window`, and their nodes.
     pub(crate) fn silent_members(&self, window: Duration) -> Vec<(ReplicaId, NodeId)> {
         let state = self.state.lock();
         let members = state.members.membership().nodes();
@@ -110,18 +114,18 @@ impl LastContact {
             .collect()
     }
 
-    /// When there was last a sign of a leader.
+    /// Returns the time of the last leader contact.
     pub(crate) fn last_leader_contact(&self) -> Instant {
         self.state.lock().leader_contact
     }
 
-    /// Time since another replica last answered, or since this one was opened.
+    /// Returns the time since another replica last responded, or since this one was opened.
     pub(crate) fn silence_of(&self, replica: ReplicaId) -> Duration {
         self.state.lock().silence_of(replica)
     }
 
-    /// Time since a majority of the voters last answered; this replica always counts. During a change of members both sets need
-    /// a majority.
+    /// Returns the time since a majority of the voters last responded; this replica always counts
+    /// as responsive. During joint consensus, both sets need a majority.
     pub(crate) fn quorum_silence(&self) -> Duration {
         let state = self.state.lock();
         let age = |id: &u64| {
@@ -159,7 +163,8 @@ fn is_recent(
     at.is_some_and(|at| at.elapsed() <= window)
 }
 
-/// Whether the replicas that `has` accepts are a majority of the voters. During a change of members both sets need one.
+/// Whether the replicas that satisfy `includes` are a majority of the voters. During joint
+/// consensus, both sets need a majority.
 pub(crate) fn is_majority(members: &Membership, includes: impl Fn(ReplicaId) -> bool) -> bool {
     members.get_joint_config().iter().all(|set| {
         let count = set.iter().filter(|id| includes(ReplicaId(**id))).count();
@@ -186,14 +191,18 @@ mod tests {
         StoredMembership::new(None, Membership::new(sets, nodes))
     }
 
-    /// The silence of a majority is that of its most silent member.
+    /// A majority has been silent for as long as its longest-silent member.
     #[tokio::test(start_paused = true)]
     async fn quorum_silence_tracks_majority_of_voters() {
         let contact = LastContact::new(ReplicaId(1));
         assert_eq!(contact.quorum_silence(), Duration::ZERO, "no voters yet");
         contact.set_members(&Arc::new(members(&[&[1, 2, 3]])));
         tokio::time::advance(SECOND).await;
-        assert_eq!(contact.quorum_silence(), SECOND, "since it was opened");
+        assert_eq!(
+            contact.quorum_silence(),
+            SECOND,
+            "measured from when the group was opened"
+        );
         contact.record_response(ReplicaId(2));
         assert_eq!(contact.quorum_silence(), Duration::ZERO);
         tokio::time::advance(SECOND).await;
@@ -213,7 +222,8 @@ mod tests {
         assert_eq!(contact.quorum_silence(), Duration::ZERO, "the only voter");
     }
 
-    /// While replica 3 is replaced by 4, replica 2 alone completes both majorities. Neither 3 nor 4 does.
+    /// While replica 3 is being replaced by 4, replica 2 alone completes both majorities. Neither 3
+    /// nor 4 does.
     #[tokio::test(start_paused = true)]
     async fn joint_consensus_requires_both_majorities() {
         let contact = LastContact::new(ReplicaId(1));

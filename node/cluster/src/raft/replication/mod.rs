@@ -1,5 +1,6 @@
-//! Entries and signs of life between replicas: [`Local`] is this replica and [`Remote`] another one. [`Appends`] sends entries,
-//! [`Follower`] receives them, and [`Contact`] knows when each replica last answered.
+//! Replication and liveness tracking between replicas. [`Local`] is this replica and [`Remote`] is
+//! another one. [`AppendSender`] sends entries, [`Follower`] receives them, and [`LastContact`]
+//! tracks when each replica last responded.
 
 mod append;
 mod follower;

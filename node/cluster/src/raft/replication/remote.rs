@@ -1,6 +1,7 @@
 //! Raft requests to other replicas, over the links between nodes.
 //!
-//! Heartbeats, votes and pre-votes use the control lane, entries the traffic lane, and snapshots the bulk lane.
+//! Heartbeats, votes and pre-votes use the control lane, entries the traffic lane, and snapshots
+//! the bulk lane.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use super::super::types::{AppendRequest, AppendResponse, VoteRequest, VoteRespon
 use super::last_contact::LastContact;
 use crate::peer::{self, Lane, Peers};
 
-/// Reaches the other replicas of a group. Cheap to clone.
+/// Creates handles to the other replicas of a group. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Remotes {
     pub me: ReplicaId,
@@ -34,20 +35,20 @@ pub(crate) struct Remote {
     contact: LastContact,
 }
 
-/// Why a request to another replica has no answer.
+/// Error for a request to another replica that got no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
     #[error(transparent)]
     Peer(#[from] peer::Error),
-    #[error("the other replica answered with a failure: {0}")]
+    #[error("the other replica responded with a failure: {0}")]
     Failure(String),
     #[error(transparent)]
     Format(#[from] storage::Error),
-    #[error("the answer does not match the request")]
+    #[error("the response does not match the request")]
     Mismatch,
-    #[error("another leader has written to the log meanwhile")]
+    #[error("another leader has since written to the log")]
     Superseded,
-    #[error("no majority of the voters answers, so this leader sends no appends")]
+    #[error("no response from a majority of the voters, so this leader is not sending appends")]
     NoQuorum,
 }
 
@@ -64,7 +65,7 @@ impl Remotes {
 }
 
 impl Remote {
-    /// Sends a request. Its kind tells what the answer is.
+    /// Sends a request. Its kind determines the response type.
     pub(crate) async fn call<T: Codec>(
         &self,
         lane: Lane,
@@ -82,7 +83,10 @@ impl Remote {
         match response.response {
             Some(response::Response::Raft(response)) => {
                 self.contact.record_response(self.replica);
-                Ok(decode_message("answer of another replica", response.body)?)
+                Ok(decode_message(
+                    "response from another replica",
+                    response.body,
+                )?)
             }
             Some(response::Response::Failure(failure)) => {
                 Err(CallError::Failure(format!("{:?}", failure.reason())))
@@ -101,7 +105,7 @@ impl Remote {
         self.call(lane, deadline, body).await
     }
 
-    /// Sends an append without entries: it only shows that this replica leads, and what is committed.
+    /// Sends an empty append, which only asserts leadership and carries the commit index.
     pub(crate) async fn append_empty(
         &self,
         request: &AppendRequest,
@@ -111,9 +115,10 @@ impl Remote {
         self.append(Lane::Control, request, deadline).await
     }
 
-    /// Fails if no majority of the voters has answered recently. Followers take every append as a sign of a working leader, so
-    /// a leader that can send but not receive would never be replaced. Such a leader first sends a pre-vote request, to find
-    /// out whether the other replica answers.
+    /// Fails if no majority of the voters has responded recently. Followers treat every append as
+    /// evidence of a working leader, so a leader that can send but not receive would otherwise
+    /// never be replaced. Such a leader first sends a pre-vote request to probe whether the other
+    /// replica responds.
     pub(crate) async fn check_quorum(
         &self,
         request: &AppendRequest,
@@ -133,13 +138,13 @@ impl Remote {
         self.contact.quorum_silence() > self.timing.quorum_silence_max()
     }
 
-    /// Notes that openraft's core on the other replica has answered the core here.
+    /// Records a response from openraft's core on the other replica to the local core.
     pub(crate) fn record_core_response(&self) {
         self.contact.record_core_response(self.replica);
     }
 
-    /// Sends a pre-vote request: would the other replica vote for this one? The request changes nothing there, so it also
-    /// serves to check whether the other replica answers at all.
+    /// Sends a pre-vote request to check whether the other replica would vote for this one. It has
+    /// no side effects, so it also serves as a liveness probe.
     pub(crate) async fn pre_vote(
         &self,
         request: &VoteRequest,

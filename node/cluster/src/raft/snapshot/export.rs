@@ -1,4 +1,4 @@
-//! A frozen state as the layers above read it: for a backup, and for a comparison with other replicas.
+//! Snapshots for higher layers, used for backups and consistency checks.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use super::super::types::codec::{decode_message, encode_message};
 use super::super::types::{FrozenState, LogId, Vote};
 use super::transfer::{Chunk, ChunkReader};
 
-/// A frozen state, read once from its first row to its last. It keeps deleted rows on the disk, so drop it by [`Export::expires`].
+/// A snapshot of the state that is read once, from the first row to the last. It keeps deleted rows
+/// on disk, so drop it by [`Export::expires_at`].
 pub struct Export {
     chunks: ChunkReader,
     last: Option<LogId>,
@@ -32,43 +33,46 @@ impl Export {
         }
     }
 
-    /// When the time of a snapshot is over ([`Timing::snapshot_life`](crate::raft::Timing::snapshot_life)).
+    /// Returns the time at which the snapshot expires
+    /// ([`Timing::snapshot_lifetime`](crate::raft::Timing::snapshot_lifetime)).
     #[must_use]
     pub fn expires_at(&self) -> Instant {
         self.expires_at
     }
 
-    /// The replica and the generation of the state.
+    /// Returns the state's replica and generation.
     #[must_use]
     pub fn home(&self) -> Home {
         self.home
     }
 
-    /// The term and the leader of the last entry in the state.
+    /// Returns the term and leader of the last entry in the state.
     #[must_use]
     pub fn leader(&self) -> Option<(u64, ReplicaId)> {
         let leader = self.last?.leader_id;
         Some((leader.term, ReplicaId(leader.node_id)))
     }
 
-    /// The next chunk of about 256 KiB, for an [`Import`](crate::raft::Import); `None` after the last.
+    /// Returns the next chunk of about 256 KiB for an [`Import`](crate::raft::Import), or `None`
+    /// after the last.
     ///
     /// # Errors
-    /// Errors of the store, and damage to a row.
+    /// Fails if the store cannot be read or a row is corrupt.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>, Error> {
         Ok(self.chunks.next()?.as_ref().map(encode_message))
     }
 
-    /// Reads the next chunk only for [`Export::checksum`]. Returns its bytes; `None` after the last.
+    /// Reads the next chunk only to update [`Export::checksum`]. Returns its size in bytes, or
+    /// `None` after the last.
     ///
     /// # Errors
-    /// As [`Export::next_chunk`].
+    /// Same as [`Export::next_chunk`].
     pub fn skip_chunk(&mut self) -> Result<Option<u64>, Error> {
         let before = self.chunks.bytes();
         Ok(self.chunks.next()?.map(|_| self.chunks.bytes() - before))
     }
 
-    /// The checksum of the rows so far. It does not depend on the replica.
+    /// Returns the checksum of the rows read so far. It is independent of the replica.
     #[must_use]
     pub fn checksum(&self) -> Checksum {
         let total = self.chunks.total();
@@ -81,11 +85,11 @@ impl Export {
     }
 }
 
-/// The content of a chunk of an [`Export`].
+/// The contents of one [`Export`] chunk.
 pub struct ExportedRows {
-    /// Pairs of a key without its replica's prefix and a payload without its seal.
+    /// Pairs of key (without the replica prefix) and payload (without its seal).
     pub rows: Vec<(Bytes, Option<Bytes>)>,
-    /// The state ends with this chunk.
+    /// Whether this is the last chunk of the state.
     pub is_last: bool,
 }
 
@@ -93,9 +97,9 @@ impl ExportedRows {
     /// Decodes a chunk.
     ///
     /// # Errors
-    /// It is damaged, or of a newer format.
+    /// Fails if the chunk is corrupt or has a newer format.
     pub fn decode(chunk: Bytes) -> Result<Self, Error> {
-        let chunk: Chunk = decode_message("chunk of a snapshot", chunk)?;
+        let chunk: Chunk = decode_message("snapshot chunk", chunk)?;
         Ok(Self {
             rows: chunk.rows,
             is_last: chunk.total.is_some(),

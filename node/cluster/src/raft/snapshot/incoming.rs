@@ -20,25 +20,25 @@ use super::transfer::{self, Chunk, ChunkResponse, ChunkWriter};
 pub(crate) struct SnapshotReceiver {
     local: Local,
     states: Arc<StateGenerations>,
-    /// There is one incoming snapshot at a time. A newer transfer replaces an older one.
+    /// The single incoming transfer. A newer transfer replaces an older one.
     incoming: Mutex<Incoming>,
     /// The progress of `incoming`, readable while a chunk is being written.
     progress: parking_lot::Mutex<Option<ReceiveProgress>>,
 }
 
-/// The progress of a snapshot that this replica is receiving.
+/// Progress of a snapshot that this replica is receiving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceiveProgress {
     /// Bytes received so far.
     pub bytes: u64,
-    /// When the last chunk arrived.
+    /// Arrival time of the last chunk.
     pub last_chunk_at: Instant,
 }
 
 #[derive(Default)]
 struct Incoming {
     writer: Option<ChunkWriter>,
-    /// The stream id of the last completed transfer, and its answer.
+    /// Stream id and final response of the last completed transfer.
     completed: Option<(u64, ChunkResponse)>,
 }
 
@@ -52,15 +52,16 @@ impl SnapshotReceiver {
         }
     }
 
-    /// The current transfer, unless its sender has given up.
+    /// Returns the progress of the current transfer, unless its sender has abandoned it.
     pub(crate) fn progress(&self) -> Option<ReceiveProgress> {
         let progress = *self.progress.lock();
         let silence_max = self.local.timing.snapshot_silence_max();
         progress.filter(|progress| progress.last_chunk_at.elapsed() < silence_max)
     }
 
-    /// Removes the rows of a transfer whose sender has given up. Nothing else would delete them: a replica that can catch up
-    /// from the leader's log gets no other snapshot to replace them.
+    /// Removes the rows of a transfer that its sender has abandoned. Nothing else would delete
+    /// them: a replica that can catch up from the leader's log gets no other snapshot to replace
+    /// them.
     pub(crate) async fn discard_stalled(&self) -> Result<(), storage::Error> {
         if self.progress.lock().is_none() || self.progress().is_some() {
             return Ok(());
@@ -68,18 +69,19 @@ impl SnapshotReceiver {
         self.abort_transfer(&mut *self.incoming.lock().await)
     }
 
-    /// Answers a chunk of a snapshot.
+    /// Handles a snapshot chunk.
     pub(crate) async fn handle_chunk(&self, bytes: Bytes) -> Result<Bytes, Failure> {
         Ok(encode_message(&self.accept(bytes).await?))
     }
 
     async fn accept(&self, bytes: Bytes) -> Result<ChunkResponse, Failure> {
-        // If the chunk is damaged, the sender gets this failure and starts the snapshot again.
+        // If the chunk is corrupt, the sender gets this failure and restarts the snapshot.
         let chunk_bytes = bytes.len() as u64;
-        let chunk = decode_message("chunk of a snapshot", bytes).inspect_err(report_corruption);
+        let chunk = decode_message("snapshot chunk", bytes).inspect_err(report_corruption);
         let chunk: Chunk = chunk.map_err(decode_failure)?;
         let local_vote = self.local.raft.metrics().borrow().vote;
-        // Votes are only partially ordered. A vote is rejected unless it is greater or equal.
+        // Votes are only partially ordered, so reject any vote that is not greater than or equal to
+        // the local one.
         if chunk
             .vote
             .partial_cmp(&local_vote)
@@ -126,7 +128,7 @@ impl SnapshotReceiver {
         }
         let Some(writer) = &mut incoming.writer else {
             return Ok(ChunkResponse::Rejected(
-                "its first chunk is missing".to_owned(),
+                "the first chunk is missing".to_owned(),
             ));
         };
         let vote = chunk.vote;
@@ -164,7 +166,8 @@ impl SnapshotReceiver {
         let installed = self.local.raft.install_full_snapshot(vote, snapshot).await;
         self.local.log.end_install();
         let response = installed.map_err(stopped_failure)?;
-        // openraft may have found that it does not need the snapshot. Then its rows are removed.
+        // openraft may have decided that it does not need the snapshot, in which case this removes
+        // its rows.
         self.states.abandon(home).map_err(stopped_failure)?;
         Ok(ChunkResponse::Installed(response.vote))
     }
@@ -180,5 +183,5 @@ impl SnapshotReceiver {
 
 fn report_corruption(error: &storage::Error) {
     metrics::REJECTED_SNAPSHOTS.handle().increment(1);
-    tracing::warn!(%error, "a received snapshot is damaged; it is rejected, and must be sent again");
+    tracing::warn!(%error, "rejected a corrupt snapshot; it must be resent");
 }

@@ -1,7 +1,8 @@
-//! Snapshots: the transfer of a whole state to a replica that lacks purged entries.
+//! Snapshots: transfers a complete state to a replica that needs purged entries.
 //!
-//! [`SnapshotSender`] sends the chunks of [`transfer`] one at a time, at the rate of the node's [`SnapshotLimits`], and
-//! [`SnapshotReceiver`] installs them. An [`Export`] gives the same chunks to the layers above.
+//! [`SnapshotSender`] sends the chunks defined in [`transfer`] one at a time, rate-limited by the
+//! node's [`SnapshotLimits`], and [`SnapshotReceiver`] installs them. An [`Export`] provides the
+//! same chunks to higher layers.
 
 mod export;
 mod incoming;

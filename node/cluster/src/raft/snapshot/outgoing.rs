@@ -17,15 +17,15 @@ use super::throttle::{SNAPSHOTS_MAX, SnapshotLimits};
 use super::transfer::{Chunk, ChunkReader, ChunkResponse};
 use crate::peer::Lane;
 
-/// Sends snapshots to one replica, one after the other.
+/// Sends snapshots to one replica, one at a time.
 pub(crate) struct SnapshotSender {
     remote: Remote,
     limits: Arc<SnapshotLimits>,
-    /// How many snapshots to the other replica have timed out.
+    /// Number of snapshots to the other replica that have timed out.
     timeouts: u32,
 }
 
-/// Why a snapshot was not sent.
+/// Error for a snapshot that was not sent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
     #[error(transparent)]
@@ -34,9 +34,9 @@ pub(crate) enum SendError {
     Rejected(String),
     #[error("the snapshot was not sent within a sixth of storage.purge_deadline_ms")]
     Expired,
-    #[error("this node already sends {SNAPSHOTS_MAX} snapshots")]
+    #[error("this node is already sending {SNAPSHOTS_MAX} snapshots")]
     Busy,
-    /// The state here cannot be read: the group must end.
+    /// The local state cannot be read, so the group must stop.
     #[error(transparent)]
     Read(storage::Error),
 }
@@ -50,7 +50,7 @@ impl SnapshotSender {
         }
     }
 
-    /// Sends a snapshot, if the other replica lacks entries. Returns the vote of the other replica.
+    /// Sends a snapshot if the other replica lacks entries. Returns the other replica's vote.
     pub(crate) async fn send(
         &mut self,
         vote: Vote,
@@ -72,9 +72,9 @@ impl SnapshotSender {
                 self.record_timeout(chunks.bytes());
                 return Err(SendError::Expired);
             }
-            // The receiver's answer to the last chunk always ends the transfer.
+            // The receiver's response to the last chunk always ends the transfer.
             let Some(chunk) = chunks.next().map_err(SendError::Read)? else {
-                let reason = "the receiver waits for more chunks".to_owned();
+                let reason = "the receiver expects more chunks".to_owned();
                 return Err(SendError::Rejected(reason));
             };
             match self.send_chunk(&chunk, rate_limiter, deadline).await? {
@@ -87,12 +87,13 @@ impl SnapshotSender {
         }
     }
 
-    /// Asks whether the other replica already has everything that is in the snapshot. If so, or if it follows another leader,
-    /// returns the vote that ends the transfer before it begins.
+    /// Probes whether the other replica already has everything in the snapshot. If so, or if it
+    /// follows another leader, returns the vote that ends the transfer before it starts.
     ///
-    /// This corrects openraft 0.9, which finds the index up to which two logs agree by sending entries. A leader that restarts
-    /// quickly with a completely purged log has no entries to send. It would send a snapshot to every follower of every shard,
-    /// although no follower lacks anything. An append without entries asks the same question.
+    /// This works around openraft 0.9, which finds the match index by sending entries. A leader
+    /// that restarts quickly with a fully purged log has none to send, so it would send a snapshot
+    /// to every follower of every shard even though all are up to date. An empty append performs
+    /// the same check.
     async fn probe_up_to_date(
         &self,
         vote: Vote,
@@ -131,8 +132,8 @@ impl SnapshotSender {
         }
     }
 
-    /// Counts a time-out, so that the next attempt has a higher rate. That may delay messages, but a snapshot that never
-    /// arrives would cost the shard a replica.
+    /// Records a timeout, so that the next attempt uses a higher rate. That may delay messages, but
+    /// a snapshot that never arrives would cost the shard a replica.
     fn record_timeout(&mut self, bytes: u64) {
         self.timeouts += 1;
         metrics::EXPIRED_SNAPSHOTS.handle().increment(1);
@@ -141,8 +142,7 @@ impl SnapshotSender {
             node = %self.remote.node,
             sent_bytes = bytes,
             attempts = self.timeouts,
-            "a snapshot was not sent within a sixth of storage.purge_deadline_ms at raft.snapshot_bytes_per_second; it is \
-             sent again from the start, at twice the rate"
+            "snapshot was not sent within a sixth of storage.purge_deadline_ms at raft.snapshot_bytes_per_second; restarting it at twice the rate"
         );
     }
 }

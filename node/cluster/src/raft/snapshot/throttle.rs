@@ -1,27 +1,29 @@
-//! The node's limits for snapshots: all replicas of a node share one rate, and send only a few snapshots at a time.
+//! Per-node snapshot limits: all replicas on a node share one rate limit, and only a few snapshots
+//! are sent at a time.
 //!
-//! A node that was away needs a snapshot of every shard at once. Sent without a limit, they would take the network, and the
-//! disk of the receiving node, from messages. Sent all at once, none might end before its time-out. So a replica without a turn
-//! keeps no view of its state, and tries again later with a newer one. A snapshot that timed out at the shared rate gets a
-//! higher rate of its own, or it would never arrive.
+//! A node that has been down needs a snapshot of every shard. Without a rate limit, these would
+//! starve messages of network bandwidth and of the receiver's disk. Without a concurrency limit,
+//! all of them might time out. A replica that gets no permit therefore holds no view of its state,
+//! and retries later with a newer one. A snapshot that timed out at the shared rate gets its own,
+//! higher rate; otherwise it would never arrive.
 
 use roost_base::limits::ByteThrottle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Snapshots that a node sends at the same time; further ones wait. With two, a snapshot that waits for its receiver leaves no
-/// bandwidth unused, and each still gets half of the rate.
+/// Maximum number of snapshots that a node sends concurrently; the rest wait. With two, no
+/// bandwidth is wasted while one waits for its receiver, and each still gets half the rate.
 pub const SNAPSHOTS_MAX: usize = 2;
 
-/// What all snapshots of a node share; see the module.
+/// Rate and concurrency limits shared by all of a node's snapshots.
 #[derive(Debug)]
 pub struct SnapshotLimits {
-    /// The shared rate.
+    /// The shared rate limiter.
     pub(crate) rate_limiter: ByteThrottle,
     concurrent_max: usize,
     permits: Semaphore,
 }
 
-/// Permission to send one snapshot, until this is dropped.
+/// Permit to send one snapshot, released on drop.
 #[derive(Debug)]
 pub(crate) struct SendPermit<'a>(#[allow(dead_code, reason = "held")] SemaphorePermit<'a>);
 
@@ -32,7 +34,7 @@ impl Default for SnapshotLimits {
 }
 
 impl SnapshotLimits {
-    /// Allows `bytes_per_second` in all, and `at_once_max` snapshots at a time.
+    /// Allows a total of `bytes_per_second`, and `concurrent_max` snapshots at a time.
     #[must_use]
     pub fn new(bytes_per_second: u64, concurrent_max: usize) -> Self {
         Self {
@@ -42,7 +44,7 @@ impl SnapshotLimits {
         }
     }
 
-    /// How many snapshots are being sent.
+    /// Returns the number of snapshots being sent.
     #[must_use]
     pub fn active_count(&self) -> usize {
         self.concurrent_max - self.permits.available_permits()

@@ -1,9 +1,12 @@
-//! The chunks of a snapshot: a frozen view of the state is sent in chunks of limited size, and received into a new generation.
+//! Snapshot chunks: a point-in-time view of the state is sent in size-limited chunks and received
+//! into a new generation.
 //!
-//! A snapshot is not built in advance: it is the state at the moment when it is needed. The sender verifies the checksum of
-//! every row, so damage is never passed on. The receiver seals each row again under its new key. Each chunk has its own
-//! checksum and number, and the last chunk has the count and checksum of all rows. A missing or damaged chunk, or one of an
-//! unknown format, ends the transfer. The received state must contain the progress that the sender announced, or it is rejected.
+//! A snapshot is not built in advance: it is the state at the moment it is needed. The sender
+//! verifies every row's checksum, so corruption never propagates. The receiver reseals each row
+//! under its new key. Each chunk has its own checksum and number, and the last chunk carries the
+//! count and checksum of all rows. A chunk that is missing, corrupt or in an unknown format aborts
+//! the transfer. The received state is rejected unless it contains the progress that the sender
+//! announced.
 
 use bytes::{Bytes, BytesMut};
 use roost_base::failpoints;
@@ -18,23 +21,23 @@ use super::super::types::{
     FrozenState, Progress, ReceivedState, Snapshot, SnapshotData, SnapshotMeta, Vote, random_id,
 };
 
-/// Size of the rows in a chunk, in bytes. A chunk ends with the row that reaches it.
+/// Size limit for the rows in a chunk, in bytes. The row that reaches it is the chunk's last.
 pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
 
-const ROW_KIND: &str = "row of a snapshot";
+const ROW_KIND: &str = "snapshot row";
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Chunk {
     /// Random id of the transfer.
     pub stream: u64,
-    /// Counts from 0 within the transfer.
+    /// Zero-based position within the transfer.
     pub number: u32,
     /// The vote of the leader that sends the snapshot.
     pub vote: Vote,
     /// The progress of the state in the snapshot.
     pub progress: Progress,
-    /// Pairs of a key without its home prefix and a payload without its seal. The payload is `None` for rows that have only a
-    /// key.
+    /// Pairs of key (without the home prefix) and payload (without its seal). The payload is `None`
+    /// for key-only rows.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
     /// Set in the last chunk.
     pub total: Option<Total>,
@@ -47,20 +50,20 @@ pub(crate) struct Total {
     pub checksum: u32,
 }
 
-/// The receiver's answer to a chunk.
+/// The receiver's response to a chunk.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ChunkResponse {
     /// Send the next chunk.
     Next,
-    /// The snapshot is installed, or was not needed.
+    /// The snapshot was installed, or was not needed.
     Installed(Vote),
     /// The receiver has seen a newer leader.
     HigherVote(Vote),
-    /// The receiver rejects the snapshot, and the transfer is over.
+    /// The receiver rejected the snapshot, which ends the transfer.
     Rejected(String),
 }
 
-/// A snapshot of the current state.
+/// Takes a snapshot of the current state.
 pub(crate) fn current(states: &StateGenerations) -> Result<Snapshot, Error> {
     let snapshot = states.snapshot()?;
     Ok(Snapshot {
@@ -69,7 +72,7 @@ pub(crate) fn current(states: &StateGenerations) -> Result<Snapshot, Error> {
     })
 }
 
-/// openraft's description of a state.
+/// Returns openraft's snapshot metadata for a state.
 pub(crate) fn meta(progress: &Progress) -> SnapshotMeta {
     let applied = progress.applied.map(|id| id.to_string());
     SnapshotMeta {
@@ -85,7 +88,7 @@ pub(crate) struct ChunkReader {
     stream: u64,
     vote: Vote,
     number: u32,
-    /// The key at which the next chunk begins.
+    /// First key of the next chunk.
     next_key: Bytes,
     total: Total,
     bytes: u64,
@@ -94,7 +97,8 @@ pub(crate) struct ChunkReader {
 }
 
 impl ChunkReader {
-    /// Begins a new transfer, which must end before `expires`: its view keeps deleted rows on the disk.
+    /// Starts a transfer, which must finish before `expires_at` because its view keeps deleted rows
+    /// on disk.
     pub(crate) fn new(snapshot: FrozenState, vote: Vote, expires_at: Instant) -> Self {
         Self {
             stream: random_id(),
@@ -117,12 +121,12 @@ impl ChunkReader {
         self.bytes
     }
 
-    /// The count and checksum of the rows so far.
+    /// Returns the count and checksum of the rows read so far.
     pub(crate) fn total(&self) -> Total {
         self.total
     }
 
-    /// The next chunk; `None` after the last.
+    /// Returns the next chunk, or `None` after the last.
     pub(crate) fn next(&mut self) -> Result<Option<Chunk>, Error> {
         if self.is_done {
             return Ok(None);
@@ -192,7 +196,8 @@ pub(crate) struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    /// Begins a transfer with the home and the fields of the first chunk. Give that chunk to [`ChunkWriter::accept`], too.
+    /// Starts a transfer into `home`, using the fields of the first chunk. That chunk must also be
+    /// passed to [`ChunkWriter::accept`].
     pub(crate) fn new(home: Home, first: &Chunk) -> Self {
         Self {
             home,
@@ -204,17 +209,17 @@ impl ChunkWriter {
         }
     }
 
-    /// The generation that receives the rows.
+    /// Returns the generation that receives the rows.
     pub(crate) fn home(&self) -> Home {
         self.home
     }
 
-    /// Whether this is the last accepted chunk again: its answer was lost.
+    /// Whether this is a resend of the last accepted chunk, whose response was lost.
     pub(crate) fn is_duplicate(&self, chunk: &Chunk) -> bool {
         self.stream == chunk.stream && chunk.number.checked_add(1) == Some(self.next)
     }
 
-    /// Writes a chunk's rows, without sync. Returns the complete state after the last chunk.
+    /// Writes a chunk's rows without syncing. Returns the complete state after the last chunk.
     pub(crate) fn accept(
         &mut self,
         states: &StateGenerations,
@@ -224,7 +229,7 @@ impl ChunkWriter {
             return Err(corrupt_snapshot("a chunk is missing"));
         }
         if chunk.progress != self.progress {
-            return Err(corrupt_snapshot("its chunks belong to different states"));
+            return Err(corrupt_snapshot("the chunks belong to different states"));
         }
         let mut batch = Batch::default();
         let prefix = home_range(self.home).start;
@@ -247,12 +252,12 @@ impl ChunkWriter {
 
     fn finish(&self, states: &StateGenerations, total: Total) -> Result<ReceivedState, Error> {
         if total != self.total && !failpoints::on(Failpoint::SnapshotUnchecked) {
-            return Err(corrupt_snapshot(
-                "the count or the checksum of its rows does not match",
-            ));
+            return Err(corrupt_snapshot("row count or checksum mismatch"));
         }
         if read_progress(states.view().store().as_ref(), self.home)? != self.progress {
-            return Err(corrupt_snapshot("its state is not the announced one"));
+            return Err(corrupt_snapshot(
+                "the snapshot's state does not match its metadata",
+            ));
         }
         Ok(ReceivedState {
             home: self.home,
@@ -275,10 +280,10 @@ pub(crate) fn copy(
             return Ok(received);
         }
     }
-    Err(corrupt_snapshot("its last chunk is missing"))
+    Err(corrupt_snapshot("the last chunk is missing"))
 }
 
-/// The length of the home prefix of a key.
+/// Returns the length of a key's home prefix.
 fn home_prefix_len(home: Home) -> usize {
     home_range(home).start.len()
 }

@@ -1,4 +1,4 @@
-//! Transfers of a state, complete and damaged.
+//! Tests of intact and corrupt state transfers.
 
 #![allow(clippy::unwrap_used)]
 
@@ -25,7 +25,7 @@ const TO: Home = Home {
     generation: 7,
 };
 
-/// A state with rows of these sizes. Every third row has only a key.
+/// Creates a state with rows of these sizes. Every third row is key-only.
 fn state(sizes: &[usize]) -> (MemoryStore, FrozenState) {
     let store = MemoryStore::new();
     let progress = Progress {
@@ -49,7 +49,7 @@ fn state(sizes: &[usize]) -> (MemoryStore, FrozenState) {
     store.write(batch).unwrap();
     let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
     let SnapshotData::Frozen(snapshot) = *current(&states).unwrap().snapshot else {
-        unreachable!("the current state is frozen");
+        unreachable!("expected a snapshot of the local state");
     };
     (store, snapshot)
 }
@@ -73,7 +73,7 @@ fn receive(store: &MemoryStore, chunks: Vec<Chunk>) -> Result<Option<ReceivedSta
     Ok(received)
 }
 
-/// The rows of a generation: keys without the home prefix, values without their seal.
+/// Returns the rows of a generation: keys without the home prefix, and values without their seal.
 fn rows(store: &MemoryStore, home: Home) -> BTreeMap<Bytes, Option<Bytes>> {
     let rows = store.scan(Column::State, home_range(home));
     rows.map(|row| {
@@ -96,19 +96,19 @@ proptest! {
             let bytes: usize = chunk.rows.iter().map(|(_, value)| value.as_ref().map_or(0, Bytes::len)).sum();
             prop_assert!(bytes <= CHUNK_BYTES_MAX + 150_000);
         }
-        let received = receive(&target, chunks).unwrap().expect("the last chunk ends it");
+        let received = receive(&target, chunks).unwrap().expect("the last chunk should complete the transfer");
         prop_assert_eq!(received.home, TO);
         prop_assert_eq!(received.progress.applied, Some(log_id(3, 1, 99)));
         prop_assert_eq!(rows(&source, FROM), rows(&target, TO));
     }
 
-    /// If any part of a transfer is left out or changed on the way, the state is rejected.
+    /// The state is rejected if any part of a transfer is dropped or modified in transit.
     #[test]
     fn rejects_modified_transfer(chunk_index: prop::sample::Index, mutation in 0..5) {
         let (_, snapshot) = state(&[200_000; 9]);
         let mut chunks = chunks(snapshot);
         prop_assert!(chunks.len() > 3);
-        // Not the first chunk: the inbox rejects a transfer that begins with a later one.
+        // Skip the first chunk: the receiver rejects a transfer that starts with a later one.
         let at = 1 + chunk_index.index(chunks.len() - 1);
         match mutation {
             0 => { chunks.remove(at); }
@@ -128,13 +128,13 @@ fn corrupt_row_is_not_sent() {
     store.flip_bit(Column::State, &Key::Entry(FROM, "user", 1).encode());
     let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
     let SnapshotData::Frozen(snapshot) = *current(&states).unwrap().snapshot else {
-        unreachable!("the current state is frozen");
+        unreachable!("expected a snapshot of the local state");
     };
     let mut reader = ChunkReader::new(snapshot, Vote::default(), Instant::now());
     assert!(matches!(reader.next(), Err(Error::Corrupt { .. })));
 }
 
-/// A frozen view does not change when the state does.
+/// A snapshot does not change when the state does.
 #[test]
 fn snapshot_is_isolated_from_later_writes() {
     let (store, snapshot) = state(&[10; 3]);
@@ -145,7 +145,7 @@ fn snapshot_is_isolated_from_later_writes() {
     assert!(received.is_some());
 }
 
-/// The next start removes the rows of an unfinished install. A view keeps its generation on disk.
+/// The next start removes the rows of an incomplete install. A view keeps its generation on disk.
 #[test]
 fn removes_only_unused_generations() {
     let (store, snapshot) = state(&[10; 3]);
@@ -166,7 +166,8 @@ fn removes_only_unused_generations() {
     assert!(rows(&store, FROM).is_empty());
 }
 
-/// openraft's worker may outlive its group. It then cannot write to the state of a group that was opened again.
+/// openraft's worker may outlive its group. It must not be able to write to the state of a reopened
+/// group.
 #[test]
 fn closed_state_rejects_writes() {
     let store = MemoryStore::new();
@@ -175,5 +176,5 @@ fn closed_state_rejects_writes() {
     let mut batch = Batch::default();
     batch.put(Column::State, home_range(FROM).start, "late");
     assert!(states.write(batch).is_err());
-    assert_eq!(store.unsynced(), 1, "only what opening wrote");
+    assert_eq!(store.unsynced(), 1, "only the open should have written");
 }

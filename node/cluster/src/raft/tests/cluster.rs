@@ -1,4 +1,4 @@
-//! A cluster of nodes with one replica each, in one thread, over a simulated network.
+//! Single-threaded test cluster with one replica per node, on a simulated network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,8 @@ use super::super::{
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink};
 use crate::syncer::Syncer;
 
-/// Counts batches. Each batch adds a row with its time, and its outcome is the number of batches so far.
+/// State machine that counts batches. Each batch adds a row keyed by its time, and its outcome is
+/// the number of batches so far.
 pub(super) struct Counter;
 
 impl Machine for Counter {
@@ -47,11 +48,11 @@ impl Machine for Counter {
         let after = roost_proto::storage::Applied { accounts, ..before };
         let after = value::encode(&total, &after);
         txn.put(total, after);
-        // Rows of some size, so that a snapshot has several chunks.
+        // Rows large enough for a snapshot to span several chunks.
         let row = Key::Entry(txn.home(), "counter", batch.time_ms).encode();
         let value = value::encode_raw(&row, &vec![7; 3_000]);
         txn.put(row, value);
-        // Also a row that has only a key.
+        // Also add a key-only row.
         txn.put(Key::Trim(txn.home(), "counter").encode(), Bytes::new());
         let outcome = Outcome::from(outcome::Outcome::Device(DeviceOutcome {
             is_pin_verified: false,
@@ -74,12 +75,12 @@ impl Machine for Counter {
     }
 }
 
-/// The batch that [`Counter`] stores under this number.
+/// Returns the batch that [`Counter`] stores under this number.
 pub(super) fn batch(number: u64) -> Bytes {
     batch_with_level(number, FEATURE_LEVEL)
 }
 
-/// The same, with a given feature level.
+/// Like [`batch`], with the given feature level.
 pub(super) fn batch_with_level(number: u64, feature_level: u32) -> Bytes {
     let batch = Batch {
         time_ms: number,
@@ -93,7 +94,7 @@ pub(super) fn node(number: u64) -> NodeId {
     NodeId::from_bytes(u128::from(number).to_be_bytes())
 }
 
-/// A check that runs at every answer that leaves a node.
+/// Hook that runs whenever a node sends a response.
 pub(super) type ResponseHook = Arc<dyn Fn(u64, &MemoryStore, &Request) + Send + Sync>;
 
 #[derive(Clone, Default)]
@@ -102,14 +103,14 @@ pub(super) struct Net(Arc<Mutex<NetState>>);
 #[derive(Default)]
 struct NetState {
     up: BTreeMap<NodeId, (u64, Arc<RaftGroup>, MemoryStore)>,
-    /// Directed links that are cut: nothing passes from the first node to the second.
+    /// Blocked directed links: nothing passes from the first node to the second.
     blocked: BTreeSet<(NodeId, NodeId)>,
     response_hook: Option<ResponseHook>,
-    /// Additional delay of entries, as on a link with low bandwidth.
+    /// Extra delay for entries, as on a low-bandwidth link.
     entry_delay: Duration,
-    /// A node whose entries never arrive, though all its other messages do.
+    /// A node whose entries are dropped, although its other messages arrive.
     muted: Option<NodeId>,
-    /// Nodes whose processes have died. All other nodes notice this at once.
+    /// Nodes whose processes have died. All other nodes notice this immediately.
     unreachable: watch::Sender<BTreeSet<NodeId>>,
 }
 
@@ -201,7 +202,7 @@ struct Node {
     ticker: JoinHandle<()>,
 }
 
-/// The cluster. A node and its first replica have the same number.
+/// The test cluster. A node and its first replica have the same number.
 pub(super) struct Cluster {
     pub net: Net,
     disks: BTreeMap<u64, MemoryStore>,
@@ -209,7 +210,7 @@ pub(super) struct Cluster {
     replicas: BTreeMap<u64, ReplicaId>,
     nodes: BTreeMap<u64, Node>,
     snapshots: SnapshotSettings,
-    /// Duration of each sync; if `None`, a sync takes no time.
+    /// Duration of each sync. If `None`, syncs are instantaneous.
     sync_latency: Option<Arc<Mutex<Duration>>>,
 }
 
@@ -227,22 +228,22 @@ impl SnapshotSettings {
 }
 
 impl Cluster {
-    /// Nodes 1 to 3, with a group that has a leader.
+    /// Starts nodes 1 to 3 and waits for a leader.
     pub(super) async fn start(seed: u64) -> Self {
         Self::start_with_nodes(3, seed).await
     }
 
-    /// Nodes 1 to `nodes`, with a group that has a leader.
+    /// Starts nodes 1 to `nodes` and waits for a leader.
     pub(super) async fn start_with_nodes(nodes: u64, seed: u64) -> Self {
         Self::start_with(nodes, seed, SnapshotSettings::UNTHROTTLED).await
     }
 
-    /// The same, with these limits for snapshots.
+    /// Like [`Cluster::start_with_nodes`], with these snapshot limits.
     pub(super) async fn start_with(nodes: u64, seed: u64, snapshots: SnapshotSettings) -> Self {
         Self::bootstrap(nodes, seed, snapshots, None).await
     }
 
-    /// Nodes 1 to 3, with disks that [`Cluster::slow_syncs`] can slow down.
+    /// Starts nodes 1 to 3 on disks that [`Cluster::set_sync_latency`] can slow down.
     pub(super) async fn start_with_sync_latency(seed: u64) -> Self {
         Self::bootstrap(3, seed, SnapshotSettings::UNTHROTTLED, Some(Arc::default())).await
     }
@@ -285,12 +286,12 @@ impl Cluster {
         self.disks[&number].clone()
     }
 
-    /// Delays all entries by `longer` from now on.
+    /// Delays all subsequent entries by `delay`.
     pub(super) fn set_entry_delay(&self, delay: Duration) {
         self.net.0.lock().entry_delay = delay;
     }
 
-    /// Makes each sync on each node take this long from now on.
+    /// Sets the duration of subsequent syncs on every node.
     pub(super) fn set_sync_latency(&self, latency: Duration) {
         *self.sync_latency.as_ref().unwrap().lock() = latency;
     }
@@ -302,7 +303,7 @@ impl Cluster {
         }
     }
 
-    /// Drops all entries that a node sends from now on.
+    /// Drops all subsequent entries that a node sends.
     pub(super) fn mute(&self, number: u64) {
         self.net.0.lock().muted = Some(node(number));
     }
@@ -311,7 +312,7 @@ impl Cluster {
         self.net.0.lock().response_hook = Some(check);
     }
 
-    /// Opens a node's replica with the data on its disk.
+    /// Opens a node's replica from the data on its disk.
     pub(super) async fn open(&mut self, number: u64) {
         let disk = self.disk(number);
         let replica = self.replicas[&number];
@@ -353,7 +354,8 @@ impl Cluster {
         self.nodes.insert(number, Node { group, ticker });
     }
 
-    /// Kills the node's process. The other nodes notice it. Unsynced batches are lost, except the first `keep`.
+    /// Kills the node's process, which the other nodes notice. Unsynced batches are lost, except
+    /// the first `keep`.
     pub(super) async fn crash(&mut self, number: u64, keep: usize) {
         let node_id = node(number);
         {
@@ -371,7 +373,8 @@ impl Cluster {
         dead.group.shutdown().await;
     }
 
-    /// Replaces the node's disk by an empty one, with a new replica. A node with a new number is added.
+    /// Replaces the node's disk with an empty one and a new replica. Adds the node if it does not
+    /// exist.
     pub(super) async fn replace(&mut self, number: u64, replica: ReplicaId) {
         self.crash(number, 0).await;
         self.disks.insert(number, MemoryStore::new());
@@ -379,7 +382,7 @@ impl Cluster {
         self.open(number).await;
     }
 
-    /// Lets the replica of a dead node continue alone, under a new id.
+    /// Recovers a dead node's replica as a single-member group, under a new id.
     pub(super) async fn recover(&mut self, number: u64) {
         let replica = self.replicas[&number];
         let store: Arc<dyn Store> = Arc::new(self.disk(number));
@@ -401,7 +404,7 @@ impl Cluster {
         self.net.0.lock().blocked.insert((node(from), node(to)));
     }
 
-    /// Cuts a node off from all others, in both directions.
+    /// Partitions a node from all others, in both directions.
     pub(super) fn isolate(&self, number: u64) {
         for other in self.nodes.keys().filter(|other| **other != number) {
             self.block(number, *other);
@@ -413,7 +416,7 @@ impl Cluster {
         self.net.0.lock().blocked.clear();
     }
 
-    /// The number of the node that leads and serves, confirmed by a majority.
+    /// Waits for a serving leader that a majority confirms, and returns its node number.
     pub(super) async fn leader(&self) -> u64 {
         let search = async {
             loop {
@@ -429,10 +432,10 @@ impl Cluster {
         };
         tokio::time::timeout(Duration::from_secs(30), search)
             .await
-            .expect("a majority is up, so there is a leader")
+            .expect("a leader should be elected while a majority is up")
     }
 
-    /// Proposes a batch at the current leader until it is accepted.
+    /// Proposes a batch on the current leader, retrying until it is committed.
     pub(super) async fn commit(&self, number: u64) -> Outcome {
         let committed = async {
             loop {
@@ -446,10 +449,10 @@ impl Cluster {
         };
         tokio::time::timeout(Duration::from_secs(60), committed)
             .await
-            .expect("a majority is up")
+            .expect("the batch should commit while a majority is up")
     }
 
-    /// The numbers of the batches in a node's applied state.
+    /// Returns the numbers of the batches in a node's applied state.
     pub(super) fn applied_batches(&self, number: u64) -> BTreeSet<u64> {
         let view = self.group(number).view();
         let range = roost_state::storage::keys::entries_of_user(view.home(), "counter");
@@ -465,7 +468,7 @@ impl Cluster {
         rows.iter().map(|(key, _)| number(key)).collect()
     }
 
-    /// Waits until a node has applied what the leader has.
+    /// Waits until a node has applied everything that the leader has.
     pub(super) async fn wait_for_catch_up(&self, number: u64) {
         let leader = self.leader().await;
         let target = self.group(leader).state().current().last_applied;
@@ -473,8 +476,8 @@ impl Cluster {
         let caught_up = state.wait_for(|state| state.last_applied >= target);
         tokio::time::timeout(Duration::from_secs(60), caught_up)
             .await
-            .expect("the leader replicates")
-            .expect("the group lives");
+            .expect("the replica should catch up")
+            .expect("the group should be running");
         self.group(number).catch_up().await.unwrap();
     }
 

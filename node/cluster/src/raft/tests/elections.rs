@@ -1,5 +1,5 @@
-//! Elections: which replica wins, how soon, and that no healthy leader is deposed. Time is virtual, so only the timers are
-//! measured.
+//! Election tests: which replica wins, how quickly, and that a healthy leader is never deposed.
+//! Time is virtual, so only the timers are measured.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,21 +10,21 @@ use tokio::time::{Instant, sleep};
 use super::super::{Role, Timing};
 use super::cluster::Cluster;
 
-/// Longer than every election time-out.
+/// Longer than any election timeout.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 fn others(number: u64) -> impl Iterator<Item = u64> {
     (1..=3).filter(move |other| *other != number)
 }
 
-/// Measures a hundred seeds and returns the sorted times.
+/// Runs a measurement for 100 seeds and returns the sorted times.
 async fn measure_seeds(measure: impl AsyncFn(u64) -> Duration) -> Vec<Duration> {
     let mut times = Vec::new();
     for seed in 0..100 {
         times.push(measure(2_000 + seed).await);
     }
     times.sort();
-    println!("median {:?}, longest {:?}", times[50], times[99]);
+    println!("median {:?}, max {:?}", times[50], times[99]);
     times
 }
 
@@ -33,12 +33,13 @@ async fn assert_undisturbed(cluster: &Cluster, leader: u64, term: u64, next: u64
     cluster.commit(next).await;
     for number in 1..=3 {
         cluster.wait_for_catch_up(number).await;
-        assert_eq!(cluster.term(number), term, "of replica {number}");
+        assert_eq!(cluster.term(number), term, "term of replica {number}");
     }
     assert_eq!(cluster.role(leader), Role::Leader);
 }
 
-/// Goal: a killed leader is replaced well within the promised time, for all random delays, and survivors do not tie for ever.
+/// A killed leader is replaced well within the guaranteed time for all random delays, and the
+/// survivors do not split the vote forever.
 #[tokio::test(start_paused = true)]
 async fn killed_leader_is_replaced_quickly() {
     let times = measure_seeds(async |seed| {
@@ -56,7 +57,8 @@ async fn killed_leader_is_replaced_quickly() {
     assert!(times[99] < Duration::from_millis(900), "{:?}", times[99]);
 }
 
-/// The same for a leader that looks like a slow one: it is cut off or frozen, or its host is dead.
+/// An unresponsive leader is also replaced in time. A partition, a frozen process and a dead host
+/// are all indistinguishable from a slow leader.
 #[tokio::test(start_paused = true)]
 async fn unresponsive_leader_is_replaced() {
     let times = measure_seeds(async |seed| {
@@ -75,9 +77,9 @@ async fn unresponsive_leader_is_replaced() {
     assert!(times[99] < Duration::from_millis(1_300), "{:?}", times[99]);
 }
 
-/// Goal: a group gets a leader even if a sync takes longer than openraft waits for a vote. Found on disks with syncs of 250 ms:
-/// after a kill the shards had no leader until the disks were fast again. Method: disks that become slow long before the leader
-/// dies, or just before.
+/// A group elects a leader even if a sync takes longer than openraft's vote timeout, whether the
+/// disks slow down long before the leader dies or just before. Regression: with 250 ms syncs,
+/// shards stayed leaderless after a kill until the disks were fast again.
 #[tokio::test(start_paused = true)]
 async fn killed_leader_is_replaced_on_slow_disks() {
     for (seed, is_slow_early) in (0..20).flat_map(|seed| [(seed, true), (seed, false)]) {
@@ -101,7 +103,8 @@ async fn killed_leader_is_replaced_on_slow_disks() {
     }
 }
 
-/// Goal: on slow disks a hand-over ends within the time for which the leader pauses proposals.
+/// On slow disks, a leader transfer completes within the time for which the leader pauses
+/// proposals.
 #[tokio::test(start_paused = true)]
 async fn leader_transfer_completes_on_slow_disks() {
     for seed in 0..20 {
@@ -129,8 +132,8 @@ async fn leader_transfer_completes_on_slow_disks() {
     }
 }
 
-/// Goal: a replica that returns after a cut has not raised the term, and does not disturb the group. Found by shards that had
-/// no leader whenever a node returned after a cut.
+/// A replica that returns from a partition has not incremented the term and does not disrupt the
+/// group. Regression: shards lost their leader whenever a partitioned node returned.
 #[tokio::test(start_paused = true)]
 async fn replica_returning_from_partition_does_not_depose_leader() {
     for (seed, has_traffic) in [(1, true), (2, false), (3, true), (4, false)] {
@@ -152,7 +155,8 @@ async fn replica_returning_from_partition_does_not_depose_leader() {
     }
 }
 
-/// A follower that receives no messages, or none of the leader, gets no pre-votes: the other replicas hear the leader.
+/// A follower that receives no messages, or none from the leader, gets no pre-votes, because the
+/// other replicas are still in contact with the leader.
 #[tokio::test(start_paused = true)]
 async fn follower_that_cannot_receive_does_not_depose_leader() {
     for from_all in [true, false] {
@@ -174,7 +178,8 @@ async fn follower_that_cannot_receive_does_not_depose_leader() {
     }
 }
 
-/// Goal: a leader whose entries do not arrive is replaced, though its heartbeats arrive: they bypass openraft's cores.
+/// A leader whose entries are dropped is replaced, even though its heartbeats, which bypass
+/// openraft's cores, still arrive.
 #[tokio::test(start_paused = true)]
 async fn leader_whose_entries_are_dropped_is_replaced() {
     let cluster = Cluster::start(4_500).await;
@@ -185,8 +190,8 @@ async fn leader_whose_entries_are_dropped_is_replaced() {
     assert_ne!(cluster.leader().await, muted);
 }
 
-/// Goal: a leader that can send but not receive is replaced, though its followers hear it all the time. Method: with proposals
-/// that it sends again and again, and without.
+/// A leader that can send but not receive is replaced, even though its messages keep reaching the
+/// followers. Tested with and without a proposal that it keeps resending.
 #[tokio::test(start_paused = true)]
 async fn leader_that_cannot_receive_is_replaced() {
     for has_proposal in [true, false] {
@@ -211,7 +216,8 @@ async fn leader_that_cannot_receive_is_replaced() {
     }
 }
 
-/// While all replicas are cut off from each other, there is no leader. Soon after they are connected again, there is one.
+/// There is no leader while all replicas are partitioned from each other. One is elected soon after
+/// the partition heals.
 #[tokio::test(start_paused = true)]
 async fn elects_leader_after_full_partition_heals() {
     for seed in 0..20 {
@@ -229,7 +235,8 @@ async fn elects_leader_after_full_partition_heals() {
     }
 }
 
-/// Only the survivor with the longer log can lead, even if the other one asks for pre-votes first, and repeatedly.
+/// Only the survivor with the longer log can become leader, even if the other one requests
+/// pre-votes first and repeatedly.
 #[tokio::test(start_paused = true)]
 async fn replica_with_longer_log_is_elected() {
     for seed in 0..20 {
@@ -237,7 +244,7 @@ async fn replica_with_longer_log_is_elected() {
         cluster.commit(1).await;
         let leader = cluster.leader().await;
         let [behind, ahead] = others(leader).collect::<Vec<_>>()[..] else {
-            panic!("three replicas")
+            panic!("expected three replicas")
         };
         cluster.isolate(behind);
         for number in 2..10 {
@@ -255,7 +262,8 @@ async fn replica_with_longer_log_is_elected() {
     }
 }
 
-/// A survivor that has voted for itself in later terms does not delay the election: a pre-vote ignores terms.
+/// A survivor that has voted for itself in higher terms does not delay the election, because
+/// pre-votes ignore terms.
 #[tokio::test(start_paused = true)]
 async fn vote_in_higher_term_does_not_delay_election() {
     for seed in 0..20 {
@@ -263,7 +271,7 @@ async fn vote_in_higher_term_does_not_delay_election() {
         cluster.commit(1).await;
         let leader = cluster.leader().await;
         let [ahead, stale] = others(leader).collect::<Vec<_>>()[..] else {
-            panic!("three replicas")
+            panic!("expected three replicas")
         };
         cluster.isolate(stale);
         for number in 2..5 {
@@ -283,14 +291,14 @@ async fn vote_in_higher_term_does_not_delay_election() {
     }
 }
 
-/// The only voter of a group needs no pre-vote and leads at once.
+/// A group's only voter needs no pre-vote and becomes leader immediately.
 #[tokio::test(start_paused = true)]
 async fn sole_voter_leads_immediately_after_restart() {
     let mut cluster = Cluster::start_with_nodes(1, 9_000).await;
     cluster.commit(1).await;
     let term = cluster.term(1);
     sleep(SETTLE_TIME).await;
-    assert_eq!(cluster.term(1), term, "and stays");
+    assert_eq!(cluster.term(1), term, "the term should not change");
     cluster.crash(1, usize::MAX).await;
     cluster.open(1).await;
     let opened_at = Instant::now();
@@ -299,7 +307,7 @@ async fn sole_voter_leads_immediately_after_restart() {
     assert!(elapsed < Timing::LOCAL.election_min, "{elapsed:?}");
 }
 
-/// A replica without a vote never starts an election, however long there is no leader.
+/// A learner never starts an election, no matter how long the group is leaderless.
 #[tokio::test(start_paused = true)]
 async fn learner_never_starts_election() {
     let mut cluster = Cluster::start(9_100).await;

@@ -1,4 +1,4 @@
-//! Tests whose instructions are counted (docs/PERFORMANCE.md): a batch of a busy shard is sent to a follower.
+//! Instruction count benchmarks (docs/PERFORMANCE.md): sending a busy shard's batch to a follower.
 
 use bytes::Bytes;
 use openraft::CommittedLeaderId;
@@ -25,14 +25,14 @@ fn decode_append() {
     assert_eq!(batch.commands.len(), COMMANDS);
 }
 
-/// One message to each of 256 users.
+/// Returns one message for each of 256 users.
 fn commands() -> Vec<command::Command> {
     let message = |number| messages(&format!("+49151{number:08}"), 1..=1);
     (0..COMMANDS).map(message).collect()
 }
 
-/// The work between the router and the link: each command is encoded, all are joined to one entry, and the append with that
-/// entry is encoded.
+/// Performs the work between the router and the link: encodes each command, combines them into one
+/// entry, and encodes the append.
 fn encode(commands: Vec<command::Command>) -> Bytes {
     let commands = commands.into_iter();
     let batch = EncodedBatch {
@@ -53,11 +53,11 @@ fn encode(commands: Vec<command::Command>) -> Bytes {
     })
 }
 
-/// The work of a follower until it can apply the entry.
+/// Performs a follower's work up to the point where it can apply the entry.
 fn decode(append: Bytes) -> Batch {
     let append: AppendRequest = codec::decode_message("append", append).unwrap();
     match &append.entries[0].payload {
         Payload::Normal(BatchBytes(batch)) => Batch::decode(batch.clone()).unwrap(),
-        other => panic!("not commands: {other:?}"),
+        other => panic!("expected commands, got {other:?}"),
     }
 }

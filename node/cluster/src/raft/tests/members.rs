@@ -1,4 +1,4 @@
-//! Changes of a group's members: copies are added, replaced and removed, also the leader's.
+//! Membership change tests: adding, replacing and removing replicas, including the leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,10 +9,11 @@ use tokio::time::timeout;
 use super::super::{DesiredReplicas, MembershipStep, Role, Timing};
 use super::cluster::{Cluster, node};
 
-/// How long a test waits for a replica to catch up.
+/// Timeout for a replica to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Copies from pairs of replica and node. The one with the highest id is on its way.
+/// Builds the desired replicas from (replica, node) pairs. The one with the highest id is the
+/// incoming replica.
 fn desired_replicas(pairs: &[(u64, u64)]) -> DesiredReplicas {
     let all: Vec<(ReplicaId, NodeId)> = pairs
         .iter()
@@ -25,7 +26,8 @@ fn desired_replicas(pairs: &[(u64, u64)]) -> DesiredReplicas {
     }
 }
 
-/// Changes the members at a node that leads, until these copies are the members. Returns the step that this node cannot take.
+/// Applies membership steps on a leader until the members match `desired`. Returns the step that
+/// this node cannot take.
 async fn reconfigure(cluster: &Cluster, number: u64, desired: &DesiredReplicas) -> MembershipStep {
     let group = cluster.group(number);
     loop {
@@ -42,7 +44,7 @@ async fn reconfigure(cluster: &Cluster, number: u64, desired: &DesiredReplicas) 
     }
 }
 
-/// The replica ids of the members and of the voters, as a node's replica knows them.
+/// Returns the replica ids of the members and of the voters, as seen by a node's replica.
 fn members(cluster: &Cluster, number: u64) -> (Vec<u64>, Vec<u64>) {
     let state = cluster.group(number).state().current();
     let voters: BTreeSet<u64> = state.voters.iter().map(|id| id.0).collect();
@@ -50,7 +52,7 @@ fn members(cluster: &Cluster, number: u64) -> (Vec<u64>, Vec<u64>) {
     (members.collect(), voters.into_iter().collect())
 }
 
-/// Makes a node the leader, as a hand-over does.
+/// Makes a node the leader, as a leader transfer does.
 async fn make_leader(cluster: &Cluster, number: u64) {
     cluster.wait_for_catch_up(number).await;
     tokio::time::sleep(Timing::LOCAL.election_max).await;
@@ -61,14 +63,18 @@ async fn make_leader(cluster: &Cluster, number: u64) {
         Duration::from_secs(5),
         state.wait_for(|state| state.is_serving()),
     );
-    elected.await.expect("it leads").unwrap();
+    elected
+        .await
+        .expect("the replica should become leader")
+        .unwrap();
 }
 
 fn one_through(last: u64) -> BTreeSet<u64> {
     (1..=last).collect()
 }
 
-/// A cluster of one node grows. While there are two copies, the second one has no vote, and its node may fail.
+/// A single-node cluster grows. While there are two replicas, the second is a learner, so its node
+/// may fail.
 #[tokio::test(start_paused = true)]
 async fn grows_from_one_replica_to_three() {
     let mut cluster = Cluster::start_with_nodes(1, 30).await;
@@ -92,7 +98,7 @@ async fn grows_from_one_replica_to_three() {
     }
 }
 
-/// A node that has lost its disk gets a new replica, with a new id, in place of the old one.
+/// A node that has lost its disk gets a new replica with a new id, which replaces the old one.
 #[tokio::test(start_paused = true)]
 async fn lost_replica_is_replaced() {
     let mut cluster = Cluster::start(8).await;
@@ -110,7 +116,7 @@ async fn lost_replica_is_replaced() {
     cluster.commit(11).await;
     cluster.wait_for_catch_up(lost).await;
     assert_eq!(cluster.applied_batches(lost), one_through(11));
-    // The new replica is lost too, after it got its vote. The next one replaces it.
+    // The new replica is also lost, after its promotion. The next one replaces it.
     cluster.replace(lost, ReplicaId(18)).await;
     let leader = cluster.leader().await;
     assert_eq!(
@@ -118,14 +124,15 @@ async fn lost_replica_is_replaced() {
         MembershipStep::Done
     );
     cluster.wait_for_catch_up(lost).await;
-    // The new replica has a vote: without the other follower there is still a majority.
+    // The new replica is a voter, so there is still a majority without the other follower.
     let other = (1..=3).find(|number| *number != lost && cluster.role(*number) != Role::Leader);
     cluster.crash(other.unwrap(), 0).await;
     cluster.commit(12).await;
 }
 
-/// A new replica that is elected before its move has ended completes that move itself. It once waited for its own log to
-/// catch up with itself, and the move never ended. Found by the simulation.
+/// A new replica that is elected before its move has finished completes the move itself.
+/// Regression, found by the simulation: it waited for its own log to catch up with itself, and the
+/// move never finished.
 #[tokio::test(start_paused = true)]
 async fn new_leader_completes_its_own_move() {
     let mut cluster = Cluster::start(12).await;
@@ -145,7 +152,8 @@ async fn new_leader_completes_its_own_move() {
     );
 }
 
-/// Two of three disks are lost. The replica that is left continues alone under a new id, with all that it had, and gets new copies.
+/// Two of three disks are lost. The surviving replica continues alone under a new id with all of
+/// its data, and new replicas are added.
 #[tokio::test(start_paused = true)]
 async fn recovers_from_last_surviving_replica() {
     let mut cluster = Cluster::start(9).await;
@@ -180,7 +188,8 @@ async fn recovers_from_last_surviving_replica() {
     assert_eq!(cluster.applied_batches(1), one_through(13));
 }
 
-/// The other nodes were not lost, but behind a broken network. Their group cannot overwrite the replica that continues without them.
+/// The other nodes were partitioned rather than lost. Their group cannot overwrite the replica that
+/// was recovered without them.
 #[tokio::test(start_paused = true)]
 async fn former_group_cannot_reach_recovered_replica() {
     let mut cluster = Cluster::start(10).await;
@@ -198,7 +207,8 @@ async fn former_group_cannot_reach_recovered_replica() {
     assert_eq!(cluster.applied_batches(1), one_through(1));
 }
 
-/// The leader's replica moves to a fourth node: another replica leads before the old one loses its vote.
+/// The leader's replica moves to a fourth node. Another replica becomes leader before the old one
+/// is demoted.
 #[tokio::test(start_paused = true)]
 async fn moving_leader_transfers_leadership_first() {
     let mut cluster = Cluster::start(31).await;
@@ -223,7 +233,8 @@ async fn moving_leader_transfers_leadership_first() {
     assert_eq!(cluster.applied_batches(4), one_through(2));
 }
 
-/// The only voter moves away. No voter stays, so the new replica gets its vote first, and then leads.
+/// The only voter moves. No current voter remains, so the new replica is promoted first and then
+/// becomes leader.
 #[tokio::test(start_paused = true)]
 async fn moves_sole_replica() {
     let mut cluster = Cluster::start_with_nodes(1, 32).await;
@@ -245,8 +256,8 @@ async fn moves_sole_replica() {
     assert_eq!(cluster.applied_batches(2), one_through(2));
 }
 
-/// The leader dies while a new replica, which cannot be reached yet, is a learner. The next leader ends the change, or
-/// withdraws it.
+/// The leader dies while a new, still unreachable replica is a learner. The next leader completes
+/// the change or cancels it.
 #[tokio::test(start_paused = true)]
 async fn next_leader_resumes_membership_change() {
     for is_canceled in [false, true] {
@@ -267,7 +278,7 @@ async fn next_leader_resumes_membership_change() {
             before
         } else {
             cluster.heal();
-            // The replica that leaves may have become the leader.
+            // The leaving replica may have become the leader.
             if next == leaving {
                 make_leader(&cluster, staying).await;
             }
@@ -281,8 +292,9 @@ async fn next_leader_resumes_membership_change() {
     }
 }
 
-/// The second copy dies, and a third one is added. The dead copy gets no vote, although it lacked nothing when it died: with the
-/// third one, it could stop the shard. The third copy can take its place.
+/// The second replica dies, and a third is added. The dead one is not promoted even though it was
+/// up to date when it died: together with the third, it could make the shard unavailable. The third
+/// replica can replace it.
 #[tokio::test(start_paused = true)]
 async fn dead_learner_is_not_promoted_and_blocks_no_other() {
     let mut cluster = Cluster::start_with_nodes(1, 34).await;

@@ -1,4 +1,5 @@
-//! Tests of groups over the store in memory: openraft's own suite, and three replicas in one thread.
+//! Tests of Raft groups on the in-memory store: openraft's own suite, and three replicas on one
+//! thread.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Crashes that lose unsynced data, at any moment and on all replicas at once.
+//! Crashes that lose unsynced data, at arbitrary moments and on all replicas simultaneously.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ async fn accepted_batches_survive_cluster_wide_power_loss() {
                 accepted.insert(round * 5 + number);
             }
             for number in 1..=3 {
-                // Some replicas lose all unsynced batches, others only a part of them.
+                // Some replicas lose all unsynced batches, others only some.
                 let keep = usize::try_from((seed + number) % 3).unwrap();
                 cluster.crash(number, keep).await;
             }
@@ -36,7 +36,8 @@ async fn accepted_batches_survive_cluster_wide_power_loss() {
     }
 }
 
-/// Replicas crash one after the other while batches are accepted. In the end every replica has all accepted batches.
+/// Replicas crash one after another while batches are accepted. Eventually every replica has all
+/// accepted batches.
 #[tokio::test(start_paused = true)]
 async fn rolling_crashes_lose_nothing() {
     for seed in 0..10 {
@@ -72,8 +73,8 @@ async fn rolling_crashes_lose_nothing() {
     }
 }
 
-/// A replica loses power at any moment while it receives and installs a snapshot. It opens again with the complete old state or
-/// the complete new one, and catches up.
+/// A replica loses power at arbitrary points while it receives and installs a snapshot. It reopens
+/// with either the complete old state or the complete new one, and catches up.
 #[tokio::test(start_paused = true)]
 async fn snapshot_install_is_atomic() {
     let mut cluster = Cluster::start(12).await;
@@ -99,14 +100,14 @@ async fn snapshot_install_is_atomic() {
     }
     assert!(
         generations.len() > 2,
-        "some installs were in time: {generations:?}"
+        "some installs should finish before the crash: {generations:?}"
     );
     cluster.open(victim).await;
     cluster.wait_for_catch_up(victim).await;
     assert_eq!(cluster.applied_batches(victim), (1..=last).collect());
 }
 
-/// Checks the tests above: if a sync only claims to have synced, accepted batches are lost.
+/// Validates the tests above: if the disk only pretends to sync, accepted batches are lost.
 #[tokio::test(start_paused = true)]
 async fn detects_disk_that_ignores_syncs() {
     let mut cluster = Cluster::start(1).await;
@@ -124,8 +125,8 @@ async fn detects_disk_that_ignores_syncs() {
     assert!(cluster.applied_batches(leader).is_empty());
 }
 
-/// A crash at the moment when an append or a vote is answered loses no log entry and no vote: after a power loss the log column
-/// on the disk would be the same as the visible one.
+/// A crash just as an append or a vote is acknowledged loses no log entry or vote: at that point,
+/// the durable log column equals the visible one.
 #[tokio::test(start_paused = true)]
 async fn votes_and_entries_are_synced_before_response() {
     let mut cluster = Cluster::start(11).await;
@@ -149,7 +150,7 @@ async fn votes_and_entries_are_synced_before_response() {
         let durable = log(disk.durable().as_ref());
         assert_eq!(
             visible, durable,
-            "node {number} answers before its log is durable"
+            "node {number} responded before its log was durable"
         );
         counts[kind].fetch_add(1, Ordering::Relaxed);
     }));

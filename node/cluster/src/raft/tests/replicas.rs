@@ -1,4 +1,4 @@
-//! Elections, proposals, crashes, snapshots and hand-over among three replicas.
+//! Tests of elections, proposals, crashes, snapshots and leader transfer with three replicas.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -54,7 +54,7 @@ async fn follower_returns_leader_hint() {
     );
 }
 
-/// An append counts as waiting until it is answered, or until its sender has given up.
+/// An append counts as pending until it gets a response or its sender gives up.
 #[tokio::test(start_paused = true)]
 async fn counts_pending_appends() {
     let cluster = Cluster::start(13).await;
@@ -70,7 +70,7 @@ async fn counts_pending_appends() {
     cluster.commit(1).await;
     let (number, append) = last_append.lock().take().expect("appended");
     let group = cluster.group(number);
-    // Appends of the cluster itself, which does not run meanwhile.
+    // Appends from the cluster itself, which makes no progress during this check.
     let baseline = group.pending_appends();
     {
         let mut duplicate = pin!(group.handle(append));
@@ -80,8 +80,8 @@ async fn counts_pending_appends() {
     assert_eq!(group.pending_appends(), baseline);
 }
 
-/// openraft's time-out for an append is 100 ms. Entries that take longer on a slow link arrive all the same, and are sent only
-/// once: copies would make the link even slower.
+/// openraft times out an append after 100 ms. Entries that take longer on a slow link still arrive,
+/// and are sent only once, because duplicates would slow the link further.
 #[tokio::test(start_paused = true)]
 async fn slow_entries_are_sent_only_once() {
     let cluster = Cluster::start(14).await;
@@ -105,7 +105,8 @@ async fn slow_entries_are_sent_only_once() {
     }));
     cluster.set_entry_delay(Duration::from_secs(1));
     let group = cluster.group(leader);
-    // The second batch is proposed while the first is being sent, so that a repeated append would have more entries.
+    // The second batch is proposed while the first is in flight, so a retried append would contain
+    // more entries.
     let both = async { tokio::join!(group.propose(batch(2)), group.propose(batch(3))) };
     let (first, second) = tokio::time::timeout(Duration::from_secs(5), both)
         .await
@@ -116,10 +117,15 @@ async fn slow_entries_are_sent_only_once() {
         cluster.wait_for_catch_up(number).await;
         assert_eq!(cluster.applied_batches(number), up_to(3));
     }
-    assert!(*appends.lock() <= 4, "{} for two followers", appends.lock());
+    assert!(
+        *appends.lock() <= 4,
+        "{} appends for two followers",
+        appends.lock()
+    );
 }
 
-/// A leader that is cut off confirms no read and commits nothing. The other replicas elect a new leader and continue.
+/// A partitioned leader confirms no reads and commits nothing. The other replicas elect a new
+/// leader and continue.
 #[tokio::test(start_paused = true)]
 async fn partitioned_leader_serves_no_reads_or_writes() {
     let cluster = Cluster::start(3).await;
@@ -140,8 +146,8 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     assert_eq!(cluster.applied_batches(old), up_to(1));
 }
 
-/// The leadership is handed over only to a replica that has answered recently. With a frozen target, proposals would be paused
-/// for nothing.
+/// Leadership is transferred only to a replica that has responded recently. A frozen target would
+/// pause proposals needlessly.
 #[tokio::test(start_paused = true)]
 async fn leader_tracks_responsive_followers() {
     let timing = Timing::LOCAL;
@@ -176,9 +182,9 @@ async fn restarted_replica_catches_up_from_log() {
     assert_eq!(state.current().generation, 0);
 }
 
-/// A replica that was away does not know its lag until a leader has sent an append. It once computed the lag from the old
-/// leader and its own log, and its node reported itself ready with half of its entries missing. Found by snapshots that were
-/// damaged on the way.
+/// A restarted replica does not know its lag until a leader has sent an append. Regression: it
+/// computed the lag from the old leader and its own log, so its node reported ready with half of
+/// its entries missing. Found by corrupting snapshots in transit.
 #[tokio::test(start_paused = true)]
 async fn lag_is_unknown_after_restart_until_first_append() {
     let mut cluster = Cluster::start(13).await;
@@ -188,7 +194,7 @@ async fn lag_is_unknown_after_restart_until_first_append() {
     cluster.wait_for_catch_up(offline).await;
     assert_eq!(cluster.group(leader).lag_entries(), Some(0));
     assert_eq!(cluster.group(offline).lag_entries(), Some(0));
-    // A former leader leads again at once in its old term, even if another replica has led since.
+    // A former leader immediately resumes its old term, even if another replica has led since.
     for (number, offline) in [(2, offline), (3, leader)] {
         cluster.crash(offline, 0).await;
         cluster.commit(number).await;
@@ -201,7 +207,8 @@ async fn lag_is_unknown_after_restart_until_first_append() {
     }
 }
 
-/// A replica that is cut off knows for how long, as a follower and as a leader. The other replicas do not count its silence.
+/// A partitioned replica, follower or leader, knows how long it has been out of contact. Its
+/// silence does not affect the other replicas' values.
 #[tokio::test(start_paused = true)]
 async fn partitioned_replica_measures_time_since_last_contact() {
     const LONG: Duration = Duration::from_secs(2);
@@ -222,8 +229,9 @@ async fn partitioned_replica_measures_time_since_last_contact() {
     }
 }
 
-/// If the leader's log no longer reaches back far enough, a replica gets a snapshot, in several chunks, into a new generation.
-/// The old generation is removed. The new one is still in use after a restart.
+/// If the leader has purged the entries that a replica needs, the replica receives a snapshot, in
+/// several chunks, into a new generation. The old generation is deleted, and the new one survives a
+/// restart.
 #[tokio::test(start_paused = true)]
 async fn replica_behind_purged_log_receives_snapshot() {
     let mut cluster = Cluster::start(5).await;
@@ -251,7 +259,11 @@ async fn replica_behind_purged_log_receives_snapshot() {
     let home = cluster.group(offline).view().home();
     let retained = keys::home_range(home);
     let count = |range| cluster.disk(offline).scan(Column::State, range).count();
-    assert_eq!(count(all), count(retained), "the old generation is gone");
+    assert_eq!(
+        count(all),
+        count(retained),
+        "the old generation must be deleted"
+    );
 
     cluster.crash(offline, 0).await;
     cluster.open(offline).await;
@@ -259,10 +271,10 @@ async fn replica_behind_purged_log_receives_snapshot() {
     assert_eq!(cluster.applied_batches(offline), up_to(301));
 }
 
-/// A leader that was cut off for longer than the logs reach back gets a snapshot, and openraft then never answers its pending
-/// proposals. The proposer used to wait for that answer, and when the replica led again, all proposals were delayed for
-/// seconds. Found by cutting off one leader after the other. Method: compare `RaftGroup::propose` with a direct proposal to
-/// openraft.
+/// A leader that was partitioned until the other logs were purged receives a snapshot, after which
+/// openraft never completes its pending proposals. Regression: the proposer waited for them, which
+/// delayed all proposals for seconds once the replica led again. Found by partitioning one leader
+/// after another. The test compares `RaftGroup::propose` with a direct proposal to openraft.
 #[tokio::test(start_paused = true)]
 async fn snapshot_install_fails_pending_proposals() {
     let mut cluster = Cluster::start(6).await;
@@ -285,7 +297,7 @@ async fn snapshot_install_fails_pending_proposals() {
             .wait_for(|state| state.purged >= purged_up_to)
             .await
             .unwrap();
-        // After a restart, this node has no old append left to send.
+        // Restart the node so that it has no old append left to send.
         cluster.crash(number, usize::MAX).await;
         cluster.open(number).await;
     }
@@ -295,11 +307,15 @@ async fn snapshot_install_fails_pending_proposals() {
     assert_eq!(cluster.group(old).state().current().generation, 1);
     let result = tokio::time::timeout(Duration::from_secs(1), proposed).await;
     assert_eq!(result.unwrap().unwrap(), Err(ProposeError::Unknown));
-    assert!(!direct.is_finished(), "openraft answers by itself now");
+    assert!(
+        !direct.is_finished(),
+        "openraft now completes the proposal itself"
+    );
 }
 
-/// Goal: a snapshot that is too large for its time-out at the node's rate arrives in the end. It once never did, without a
-/// warning. Method: a state of several chunks, each of which takes four times as long as the time-out.
+/// A snapshot that is too large to send within its timeout at the node's rate limit eventually
+/// arrives. Regression: it never did, and nothing was logged. Each of the state's chunks takes four
+/// times as long as the timeout.
 #[tokio::test(start_paused = true)]
 async fn snapshot_slower_than_its_timeout_eventually_arrives() {
     let slow = SnapshotSettings {
@@ -323,7 +339,7 @@ async fn snapshot_slower_than_its_timeout_eventually_arrives() {
     cluster.wait_for_catch_up(offline).await;
     assert_eq!(cluster.applied_batches(offline), up_to(300));
     let elapsed = restarted_at.elapsed();
-    assert!(elapsed > slow.ttl, "it was done at once, after {elapsed:?}");
+    assert!(elapsed > slow.ttl, "the transfer took only {elapsed:?}");
 }
 
 /// Purged entries are removed from the store, on every replica.
@@ -348,8 +364,8 @@ async fn purge_removes_entries_from_store() {
     cluster.commit(21).await;
 }
 
-/// Goal: a follower learns of the last commit even if no entry follows. Method: another follower is cut off meanwhile, and the
-/// leader's core keeps sending to it.
+/// A follower learns of the last commit even if no entry follows it. The other follower is
+/// partitioned, so the leader's core keeps sending to that one.
 #[tokio::test(start_paused = true)]
 async fn follower_learns_of_last_commit() {
     let cluster = Cluster::start(18).await;
@@ -365,12 +381,12 @@ async fn follower_learns_of_last_commit() {
     applied.unwrap().unwrap();
 }
 
-/// Goal: every replica's log keeps exactly the entries that another replica lacks, because any replica may lead next. Method:
-/// one replica dies, misses some entries, and catches up without a snapshot.
+/// Every log retains exactly the entries that some replica lacks, because any replica may lead
+/// next. A replica that crashes and misses some entries therefore catches up without a snapshot.
 #[tokio::test(start_paused = true)]
 async fn log_retains_entries_that_any_replica_lacks() {
     async fn retained(cluster: &Cluster, numbers: &[u64]) -> Vec<usize> {
-        // Heartbeats tell the followers which entries all replicas have.
+        // Heartbeats report to the followers which entries all replicas have.
         tokio::time::sleep(3 * Timing::LOCAL.heartbeat).await;
         for number in numbers {
             cluster.group(*number).catch_up().await.unwrap();
@@ -407,7 +423,7 @@ async fn leader_transfers_leadership() {
     cluster.commit(1).await;
     let old = cluster.leader().await;
     let target = (1..=3).find(|number| *number != old).unwrap();
-    // A new leader rejects to vote for its successor at first.
+    // A newly elected leader initially rejects its successor's vote request.
     tokio::time::sleep(Timing::LOCAL.election_max).await;
     assert!(
         cluster
@@ -426,8 +442,8 @@ async fn leader_transfers_leadership() {
     );
 }
 
-/// Goal: reads are confirmed even if followers are busy with slow syncs most of the time. Method: proposals one after the
-/// other, and reads at any moment between them.
+/// Reads are confirmed even if the followers spend most of their time in slow syncs. Reads are
+/// issued at varying points in a continuous stream of proposals.
 #[tokio::test(start_paused = true)]
 async fn reads_are_confirmed_on_slow_disks() {
     let cluster = Cluster::start_with_sync_latency(17).await;
@@ -449,7 +465,7 @@ async fn reads_are_confirmed_on_slow_disks() {
     proposals.abort();
 }
 
-/// A group that was stopped is opened again with the same store, as after a panic of its core.
+/// A stopped group can be reopened on the same store, as happens after its core panics.
 #[tokio::test(start_paused = true)]
 async fn stopped_group_can_be_reopened() {
     let mut cluster = Cluster::start(10).await;
@@ -469,7 +485,7 @@ async fn stopped_group_can_be_reopened() {
     assert_eq!(cluster.applied_batches(restarted), up_to(6));
 }
 
-/// A damaged row stops the group with an error that says so. The replica then answers no request.
+/// A corrupt row stops the group with a corruption error. The replica then serves no requests.
 #[tokio::test(start_paused = true)]
 async fn corruption_stops_replica() {
     let cluster = Cluster::start(9).await;
@@ -494,8 +510,9 @@ async fn corruption_stops_replica() {
     cluster.commit(3).await;
 }
 
-/// Goal: a command that this build does not know is never skipped. Method: a batch of the next feature level, as a newer leader
-/// would write it. The replica stops, reports what to do, and keeps the earlier batches.
+/// A command that this build does not understand is never skipped. Given a batch at the next
+/// feature level, as a newer leader would write it, the replica stops with an actionable error and
+/// retains the earlier batches.
 #[tokio::test(start_paused = true)]
 async fn unknown_feature_level_stops_replica() {
     let cluster = Cluster::start(11).await;
@@ -513,8 +530,8 @@ async fn unknown_feature_level_stops_replica() {
     assert_eq!(cluster.applied_batches(leader), up_to(1));
 }
 
-/// A leader that restarts quickly still leads, but its log is completely purged, so it has no entries to compare logs with. It
-/// sends no snapshot, because the followers lack nothing.
+/// A leader that restarts quickly still leads, but its log is fully purged, so it has no entries to
+/// probe the followers' logs with. It sends no snapshot, because the followers are up to date.
 #[tokio::test(start_paused = true)]
 async fn quick_leader_restart_sends_no_snapshot() {
     let mut cluster = Cluster::start(11).await;
@@ -531,8 +548,8 @@ async fn quick_leader_restart_sends_no_snapshot() {
     let mut state = cluster.group(leader).state();
     let elected = state.wait_for(|state| state.role == Role::Leader);
     let state = tokio::time::timeout(Timing::LOCAL.election_min / 2, elected).await;
-    let state = state.expect("it is back in time").unwrap().clone();
-    assert_eq!(state.purged, state.last_log, "nothing is left to send");
+    let state = state.expect("the leader resumes in time").unwrap().clone();
+    assert_eq!(state.purged, state.last_log, "the log must be fully purged");
     for number in (1..=3).filter(|number| *number != leader) {
         let group = cluster.group(leader);
         let caught_up = group.wait_until_caught_up(ReplicaId(number));
@@ -546,14 +563,15 @@ async fn quick_leader_restart_sends_no_snapshot() {
         assert_eq!(
             cluster.group(number).state().current().generation,
             0,
-            "a snapshot came"
+            "unexpected snapshot"
         );
     }
 }
 
-/// Goal: a new leader sends no entries that the other replicas have. openraft finds the index up to which logs agree by sending
-/// entries. A restarted cluster therefore once sent its whole logs again, to each follower, and leaders were replaced because
-/// of that work. Method: a log of large entries; its leader dies, then all nodes do; the bytes of all appends are counted.
+/// A new leader does not resend entries that the other replicas already have. openraft finds the
+/// matching index by sending entries. Regression: a restarted cluster resent its entire logs to
+/// each follower, and the load caused leader changes. The test counts the bytes of all appends
+/// after the leader, and then every node, crashes with a log of large entries.
 #[tokio::test(start_paused = true)]
 async fn new_leader_does_not_resend_replicated_entries() {
     const ENTRIES: u64 = 100;
@@ -615,9 +633,10 @@ async fn new_leader_does_not_resend_replicated_entries() {
     assert!(sent < BODY_BYTES, "{sent} bytes");
 }
 
-/// Goal: after a power loss, a leader that returns within its term confirms no read of a state that lacks accepted batches. Its
-/// log was synced, its state was not. Method: the last part of the state is lost on every node, and entries take so long that
-/// the followers confirm the leader before they have told it how far their logs reach.
+/// After a power loss, a leader that restarts within its term confirms no read while its state
+/// lacks accepted batches (its log was synced, its state was not). Every node loses the tail of its
+/// state, and entries are delayed so that the followers confirm the leader before they report their
+/// log positions.
 #[tokio::test(start_paused = true)]
 async fn restarted_leader_serves_no_stale_reads() {
     for seed in 0..10 {
@@ -636,13 +655,13 @@ async fn restarted_leader_serves_no_stale_reads() {
         assert_ne!(
             cluster.applied_batches(leader),
             up_to(5),
-            "nothing was lost"
+            "the crash should have lost state"
         );
         let group = cluster.group(leader);
         let mut state = group.state();
         let elected = state.wait_for(|state| state.role == Role::Leader);
         let elected = tokio::time::timeout(Timing::LOCAL.election_min / 2, elected).await;
-        elected.expect("it is back within its term").unwrap();
+        elected.expect("the leader resumes its term").unwrap();
         let confirmed = async { while group.confirm_read().await.is_err() {} };
         let confirmed = tokio::time::timeout(Duration::from_secs(5), confirmed).await;
         confirmed.expect("a majority is up");

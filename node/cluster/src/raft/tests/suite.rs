@@ -1,4 +1,4 @@
-//! openraft's own storage test suite, on both stores.
+//! Runs openraft's storage test suite against both stores.
 
 use std::sync::Arc;
 

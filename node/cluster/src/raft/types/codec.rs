@@ -1,9 +1,10 @@
-//! The encoding of Raft's values on disk and on the wire: a fixed big-endian layout after a format byte.
+//! Disk and wire encoding of Raft values: a format byte followed by a fixed big-endian layout.
 //!
-//! On disk, [`roost_state::storage::value`] adds a checksum that includes the key. A message on the wire has its own checksum, which
-//! is verified before anything is written. A value of a newer version gives [`Error::UnknownFormat`]. Any other value that does
-//! not match the layout, also one with trailing bytes, gives [`Error::Corrupt`]. Commands are not encoded again: they stay the
-//! bytes that the proposer encoded.
+//! On disk, [`roost_state::storage::value`] adds a checksum that also covers the key. Wire messages
+//! have their own checksum, which is verified before anything is written. A value in a newer format
+//! yields [`Error::UnknownFormat`]. Any other value that does not match the layout, including one
+//! with trailing bytes, yields [`Error::Corrupt`]. Commands are not re-encoded: they remain the
+//! bytes that the proposer produced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,15 +26,16 @@ pub(crate) const FORMAT: u8 = 1;
 
 const CHECKSUM_BYTES: usize = 4;
 
-/// A value with an encoding in this format.
+/// A value that can be encoded in this format.
 pub(crate) trait Codec: Sized {
-    /// Appends the value.
+    /// Appends the encoded value to `out`.
     fn put(&self, out: &mut BytesMut);
-    /// Reads the value from the front of `input`; `None` if the bytes do not match the layout.
+    /// Reads a value from the front of `input`. Returns `None` if the bytes do not match the
+    /// layout.
     fn read(input: &mut Bytes) -> Option<Self>;
 }
 
-/// Encodes a value for the store, after its format byte.
+/// Encodes a value for storage, prefixed with the format byte.
 pub(crate) fn encode(value: &impl Codec) -> Bytes {
     encode_with_capacity(value, 0).freeze()
 }
@@ -45,7 +47,7 @@ pub(crate) fn decode<T: Codec>(kind: &'static str, mut bytes: Bytes) -> Result<T
         detail: detail.to_owned(),
     };
     match u8::read(&mut bytes) {
-        None => return Err(corrupt("it is empty")),
+        None => return Err(corrupt("empty value")),
         Some(FORMAT) => {}
         Some(version) => {
             return Err(Error::UnknownFormat {
@@ -55,15 +57,15 @@ pub(crate) fn decode<T: Codec>(kind: &'static str, mut bytes: Bytes) -> Result<T
             });
         }
     }
-    let value = T::read(&mut bytes).ok_or_else(|| corrupt("its bytes do not match the layout"))?;
+    let value = T::read(&mut bytes).ok_or_else(|| corrupt("bytes do not match the layout"))?;
     if bytes.is_empty() {
         Ok(value)
     } else {
-        Err(corrupt("it has trailing bytes"))
+        Err(corrupt("trailing bytes"))
     }
 }
 
-/// Reads a value of this encoding from the store, or from a frozen view of it.
+/// Reads and decodes a value from the store or from a snapshot of it.
 pub(crate) fn read_row<T: Codec>(
     store: &(impl Read + ?Sized),
     key: &Key<'_>,
@@ -76,7 +78,7 @@ pub(crate) fn read_row<T: Codec>(
     decode(key.kind_name(), payload).map(Some)
 }
 
-/// Encodes a value for the wire, between its format byte and its checksum.
+/// Encodes a value for the wire: format byte, value, checksum.
 pub(crate) fn encode_message(value: &impl Codec) -> Bytes {
     let mut bytes = encode_with_capacity(value, CHECKSUM_BYTES);
     let checksum = crc32c::crc32c(&bytes);
@@ -93,7 +95,7 @@ pub(crate) fn decode_message<T: Codec>(kind: &'static str, mut bytes: Bytes) -> 
     let Some(end) = verified_end else {
         return Err(Error::Corrupt {
             what: kind,
-            detail: "its checksum does not match".to_owned(),
+            detail: "checksum mismatch".to_owned(),
         });
     };
     bytes.truncate(end);
@@ -122,7 +124,7 @@ macro_rules! integers {
 
 integers!(u8 put_u8 try_get_u8, u32 put_u32 try_get_u32, u64 put_u64 try_get_u64);
 
-/// Encodes a struct as its fields, in this order.
+/// Encodes a struct as its fields, in the given order.
 macro_rules! fields {
     ($type:ident: $($field:ident),*) => {
         impl $crate::raft::types::codec::Codec for $type {
@@ -130,7 +132,7 @@ macro_rules! fields {
                 $(self.$field.put(out);)*
             }
             fn read(input: &mut ::bytes::Bytes) -> Option<Self> {
-                // The fields of a struct expression are evaluated in the order in which they are written.
+                // The fields of a struct expression are evaluated in source order.
                 Some(Self { $($field: $crate::raft::types::codec::Codec::read(input)?),* })
             }
         }
@@ -157,11 +159,11 @@ impl Codec for bool {
 
 impl Codec for Bytes {
     fn put(&self, out: &mut BytesMut) {
-        let length = u32::try_from(self.len()).expect("a value is bounded far below 4 GiB");
+        let length = u32::try_from(self.len()).expect("values are far smaller than 4 GiB");
         out.put_u32(length);
         out.put_slice(self);
     }
-    /// Returns a slice of the input, which keeps the whole input in memory.
+    /// Returns a slice of the input, which keeps the entire input in memory.
     fn read(input: &mut Bytes) -> Option<Self> {
         let length = usize::try_from(u32::read(input)?).ok()?;
         (length <= input.len()).then(|| input.split_to(length))
@@ -199,7 +201,7 @@ impl<T: Codec> Codec for Vec<T> {
         put_all(self.iter(), out);
     }
     fn read(input: &mut Bytes) -> Option<Self> {
-        // Not allocated in advance: the count may be wrong until all values have been read.
+        // Do not preallocate: the count cannot be trusted until all values have been read.
         (0..u32::read(input)?).map(|_| T::read(input)).collect()
     }
 }
@@ -265,7 +267,7 @@ impl Codec for Membership {
             .map(|config| config.into_iter().collect())
             .collect();
         let nodes: BTreeMap<u64, NodeId> = Vec::<(u64, NodeId)>::read(input)?.into_iter().collect();
-        // openraft would give a default node to a voter without one.
+        // openraft would assign a default node to a voter that has none.
         let complete = configs.iter().flatten().all(|id| nodes.contains_key(id));
         complete.then(|| Self::new(configs, nodes))
     }
@@ -300,7 +302,8 @@ impl Codec for Entry {
         let log_id = LogId::read(input)?;
         let payload = match u8::read(input)? {
             0 => Payload::Blank,
-            // Copied, so that a cached entry does not keep the whole received frame in memory.
+            // Copy the bytes so that a cached entry does not keep the entire received frame in
+            // memory.
             1 => Payload::Normal(BatchBytes(Bytes::copy_from_slice(&Bytes::read(input)?))),
             2 => Payload::Membership(Membership::read(input)?),
             _ => return None,
@@ -353,7 +356,7 @@ impl Codec for AppendResponse {
     }
 }
 
-/// The size of an entry where bytes are limited: its command and a small constant for the rest.
+/// Returns the size of an entry for byte limits: its command plus a small fixed overhead.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     const OVERHEAD_BYTES: usize = 64;
     OVERHEAD_BYTES

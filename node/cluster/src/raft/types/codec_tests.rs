@@ -1,4 +1,4 @@
-//! Round trips, damage, and golden bytes of the codec.
+//! Round-trip, corruption and golden tests for the codec.
 
 #![allow(clippy::unwrap_used)]
 
@@ -65,7 +65,7 @@ fn appends() -> impl Strategy<Value = AppendRequest> {
 }
 
 fn append_responses() -> impl Strategy<Value = AppendResponse> {
-    // The type cannot be cloned, so no `Just`.
+    // The type is not `Clone`, so `Just` cannot be used.
     prop_oneof![
         any::<()>().prop_map(|()| AppendResponse::Success),
         any::<()>().prop_map(|()| AppendResponse::Conflict),
@@ -126,7 +126,7 @@ proptest! {
         prop_assert_eq!(wire_round_trip(&response), response);
     }
 
-    /// A bit that was flipped on the way is detected before anything is written.
+    /// A bit flipped in transit is detected before anything is written.
     #[test]
     fn rejects_flipped_bit(append in appends(), bit: prop::sample::Index) {
         let mut bytes = encode_message(&append).to_vec();
@@ -139,7 +139,7 @@ proptest! {
         prop_assert!(rejected);
     }
 
-    /// Decoding any bytes returns a value or an error.
+    /// Decoding arbitrary bytes returns a value or an error.
     #[test]
     fn decoding_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         let mut formatted = vec![FORMAT];
@@ -160,7 +160,7 @@ proptest! {
     }
 }
 
-/// Golden bytes: the format on disk must not change by accident.
+/// The on-disk format must not change by accident.
 #[test]
 fn layout_matches_golden_bytes() {
     let mut vote = Vote::new(0x0102, 3);

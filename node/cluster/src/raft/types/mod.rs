@@ -1,6 +1,8 @@
-//! The vocabulary of the module: openraft's types as they are used here ([`TypeConfig`]), and their encoding ([`codec`]).
+//! openraft's types as this module instantiates them ([`TypeConfig`]), and their encoding
+//! ([`codec`]).
 //!
-//! These types stay inside `raft`. The layers above use [`roost_base::types`] and the types that `group` defines.
+//! These types are private to `raft`. Higher layers use [`roost_base::types`] and the types defined
+//! in `group`.
 
 pub(super) mod codec;
 mod runtime;
@@ -26,7 +28,7 @@ impl RaftTypeConfig for TypeConfig {
     type R = Outcomes;
     /// A `ReplicaId`.
     type NodeId = u64;
-    /// The node that the replica is on. Its address is not stored here, because it may change.
+    /// The node that hosts the replica. Its address is not stored here, because it may change.
     type Node = NodeId;
     type Entry = Entry;
     type SnapshotData = SnapshotData;
@@ -34,24 +36,25 @@ impl RaftTypeConfig for TypeConfig {
     type Responder = openraft::impls::OneshotResponder<Self>;
 }
 
-/// An encoded `storage.Batch`. The proposer encodes it once; the same bytes go to disk and to the wire.
+/// An encoded `storage.Batch`. The proposer encodes it once; the same bytes go to disk and to the
+/// wire.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BatchBytes(pub Bytes);
 
-/// One outcome for each command of the batch; empty for entries that Raft writes itself.
+/// One outcome per command in the batch; empty for Raft's internal entries.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Outcomes(pub Vec<Outcome>);
 
-/// The progress of a replica's state. Every batch writes this row with its changes.
+/// The apply progress of a replica's state. Every batch writes this row together with its changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
-    /// The last entry that the state contains.
+    /// The last applied entry.
     pub applied: Option<LogId>,
-    /// The newest membership up to that entry.
+    /// The latest membership as of that entry.
     pub membership: StoredMembership,
 }
 
-/// The data of a snapshot, as openraft passes it around.
+/// The snapshot data that openraft passes around.
 pub(super) enum SnapshotData {
     /// No data yet.
     Empty,
@@ -68,7 +71,7 @@ pub(super) struct FrozenState {
     pub progress: Progress,
 }
 
-/// A received state in its own generation, not yet in use.
+/// A received state, stored in its own generation and not yet in use.
 pub(super) struct ReceivedState {
     pub home: Home,
     pub progress: Progress,

@@ -1,5 +1,6 @@
-//! The runtime that openraft runs on: Tokio, with two corrections of openraft 0.9 ([`limit_next_call`] and
-//! [`Runtime::sleep_until`]), and with random numbers that a test can seed.
+//! The async runtime for openraft: Tokio, plus two workarounds for openraft 0.9
+//! ([`override_next_timeout`] and [`Runtime::sleep_until`]) and a random number generator that
+//! tests can seed.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -9,11 +10,11 @@ use openraft::{AsyncRuntime, TokioInstant, TokioRuntime};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
-/// See the module. Tests control the time by pausing Tokio's clock.
+/// See the module docs. Tests control time by pausing Tokio's clock.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Runtime;
 
-/// One year: longer than a process runs, and within the range of a timer.
+/// One year: longer than a process runs, but within a timer's range.
 const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 impl AsyncRuntime for Runtime {
@@ -40,13 +41,14 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::sleep(duration)
     }
 
-    /// Silences openraft's ticker, which is the only caller. The ticker is disabled (`adapter::config`), but would still wake up
-    /// seven times a second in each group to check that. The added year keeps it asleep.
+    /// Suppresses openraft's ticker, which is the only caller. The ticker is disabled
+    /// (`adapter::config`), but would still wake up seven times per second in each group to check
+    /// that flag. Adding a year keeps it asleep.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         TokioRuntime::sleep_until(deadline + NEVER)
     }
 
-    /// See [`limit_next_call`].
+    /// See [`override_next_timeout`].
     fn timeout<R, F: Future<Output = R> + Send>(
         duration: Duration,
         future: F,
@@ -75,34 +77,36 @@ impl AsyncRuntime for Runtime {
 }
 
 thread_local! {
-    /// Time-out for the next call that openraft waits for, in place of its own.
+    /// Timeout that replaces openraft's own for the next call it awaits.
     static NEXT_TIMEOUT: Cell<Option<Duration>> = const { Cell::new(None) };
     static RNG: RefCell<SmallRng> = RefCell::new(SmallRng::from_os_rng());
 }
 
-/// Corrects the time-out of the call that openraft is making. openraft 0.9 has one limit for a vote, and it must be shorter than
-/// its lease, but a vote waits for a disk. openraft makes the call and starts to wait for it in one
-/// expression, so no other call on this thread can take this value.
+/// Overrides the timeout of the call that openraft is making. openraft 0.9 has a single vote
+/// timeout, which must be shorter than its lease, but a vote waits for a disk sync. openraft makes
+/// the call and starts its timeout in one expression, so no other call on this thread can consume
+/// the value.
 pub(crate) fn override_next_timeout(timeout: Duration) {
     NEXT_TIMEOUT.set(Some(timeout));
 }
 
-/// Makes this thread's election time-outs and delays repeatable. For tests that run a whole cluster in one thread.
+/// Makes this thread's election timeouts and delays deterministic, for tests that run an entire
+/// cluster on one thread.
 pub fn seed(seed: u64) {
     RNG.with_borrow_mut(|rng| *rng = SmallRng::seed_from_u64(seed));
 }
 
-/// A number below `end`, from the thread's generator.
+/// Returns a random number below `end` from this thread's generator.
 pub(crate) fn random_below(end: u64) -> u64 {
     RNG.with_borrow_mut(|rng| rand::Rng::random_range(rng, 0..end.max(1)))
 }
 
-/// A random number of 64 bits, for ids that must be unique.
+/// Returns a random 64-bit number, for ids that must be unique.
 pub(crate) fn random_id() -> u64 {
     RNG.with_borrow_mut(|rng| rng.next_u64())
 }
 
-/// This thread's generator, as the version of `rand` that openraft uses expects it.
+/// Adapts this thread's generator to the version of `rand` that openraft uses.
 #[derive(Debug)]
 pub(crate) struct ThreadRng;
 

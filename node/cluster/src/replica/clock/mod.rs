@@ -1,11 +1,14 @@
-//! The time at a shard's leader. Clients are told civil time. Expiry and the dedup window use shard time.
+//! Timekeeping on a shard's leader. Clients see civil time; expiry and the dedup window use shard
+//! time.
 //!
-//! Civil time advances with the leader's monotonic clock. It follows the leader's wall clock by at most [`FOLLOW_MS`] at
-//! once. A larger jump, for example after hours without a leader, needs a majority of the shard's nodes to confirm the
-//! new time. One wrong clock therefore never expires a queue. Civil time may go back: most clocks were ahead and have
-//! been corrected.
+//! Civil time advances with the leader's monotonic clock, and follows the leader's wall clock in
+//! steps of at most [`UNCONFIRMED_STEP_MS`]. A larger jump, for example after hours without a
+//! leader, must be confirmed by a majority of the shard's nodes, so a single wrong clock never
+//! expires a queue. Civil time can go backward, when most clocks were ahead and have been
+//! corrected.
 //!
-//! Shard time equals civil time, but never goes back. While shard time is ahead, it runs at half speed until both agree.
+//! Shard time equals civil time, except that it never goes backward. While it is ahead, it runs at
+//! half speed until the two agree.
 
 mod peer_health;
 
@@ -21,24 +24,25 @@ use tokio::time::Instant;
 
 use crate::context::WallClock;
 
-/// Largest difference between civil time and the leader's wall clock that needs no confirmation, milliseconds.
+/// Largest difference between civil time and the leader's wall clock that needs no confirmation, in
+/// milliseconds.
 pub const UNCONFIRMED_STEP_MS: u64 = 5_000;
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A point in time at a shard's leader.
+/// A point in time on a shard's leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Time {
-    /// Shard time, milliseconds since the Unix epoch.
+    /// Shard time, in milliseconds since the Unix epoch.
     pub shard_ms: u64,
-    /// How far shard time is ahead of civil time, milliseconds.
+    /// Amount by which shard time is ahead of civil time, in milliseconds.
     pub ahead_ms: u64,
 }
 
 impl Time {
-    /// The time that clients are told, and by which they date their messages.
+    /// Returns the time reported to clients, which they use to timestamp their messages.
     #[must_use]
     pub fn client_time_ms(self, dedup_window_ms: u64) -> u64 {
         self.shard_ms - client_time_lag_ms(self.ahead_ms, dedup_window_ms)
@@ -50,21 +54,23 @@ impl Time {
 struct ClockState {
     civil_ms: u64,
     at: Instant,
-    /// How far shard time was ahead, in half milliseconds. Each millisecond by which civil time advances removes one.
+    /// Amount by which shard time was ahead, in half milliseconds. Decreases by one for each
+    /// millisecond that civil time advances.
     ahead_half_ms: u64,
 }
 
 impl ClockState {
-    /// Sets civil time to `civil_ms`. Shard time stands still while civil time goes back.
+    /// Sets civil time to `civil_ms`. If civil time goes backward, shard time stays unchanged.
     fn advance(self, civil_ms: u64, now: Instant) -> Self {
         let back_ms = self.civil_ms.saturating_sub(civil_ms);
         let elapsed_ms = civil_ms.saturating_sub(self.civil_ms);
-        // A forward jump of civil time is not elapsed time: while shard time is ahead, the jump does not advance it.
+        // A forward jump of civil time is not elapsed time: while shard time is ahead, the jump
+        // does not advance it.
         let jumped_ms = elapsed_ms.saturating_sub(millis(now.duration_since(self.at)) + 1);
         Self {
             civil_ms,
-            // Keep the old instant until civil time changes, so that parts of a millisecond add up however often the
-            // clock is read.
+            // Keep the old instant until civil time changes, so that fractions of a millisecond
+            // accumulate no matter how often the clock is read.
             at: if civil_ms == self.civil_ms {
                 self.at
             } else {
@@ -84,7 +90,7 @@ impl ClockState {
     }
 }
 
-/// One shard's time at its leader.
+/// A shard's clock on its leader.
 pub struct ShardClock {
     wall: WallClock,
     is_confirmed: Box<dyn Fn(u64) -> bool + Send + Sync>,
@@ -93,7 +99,8 @@ pub struct ShardClock {
 }
 
 impl ShardClock {
-    /// `confirmed` tells whether a majority of nodes confirms a reading of this node's wall clock, milliseconds.
+    /// Creates a clock. `confirmed` returns whether a majority of nodes confirms a reading of this
+    /// node's wall clock, in milliseconds.
     #[must_use]
     pub fn new(wall: WallClock, confirmed: impl Fn(u64) -> bool + Send + Sync + 'static) -> Self {
         Self {
@@ -104,7 +111,8 @@ impl ShardClock {
         }
     }
 
-    /// Begins a term of leadership with the time that is stored in the state, or with `Time::default()` for a new shard.
+    /// Begins a leadership term at the time stored in the state, or at `Time::default()` for a new
+    /// shard.
     pub fn begin_term(&self, state: Time) {
         *self.last.lock() = Some(ClockState {
             civil_ms: state.shard_ms.saturating_sub(state.ahead_ms),
@@ -114,8 +122,9 @@ impl ShardClock {
         self.settled.store(false, Ordering::Relaxed);
     }
 
-    /// Whether civil time has agreed with the wall clock in this term. Until then, in a new cluster or after a time
-    /// without a leader, it may still jump forward, and messages accepted before the jump would expire.
+    /// Whether civil time has matched the wall clock in this term. Until it has (in a new cluster,
+    /// or after a period without a leader), it may still jump forward, which would expire messages
+    /// accepted before the jump.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         // Reading the clock compares it with the wall clock and updates `settled`.
@@ -123,13 +132,13 @@ impl ShardClock {
         self.settled.load(Ordering::Relaxed)
     }
 
-    /// Shard time now, milliseconds since the Unix epoch.
+    /// Returns the current shard time, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.now().shard_ms
     }
 
-    /// Shard time now, and how far it is ahead of civil time.
+    /// Returns the current shard time and its lead over civil time.
     #[must_use]
     pub fn now(&self) -> Time {
         let (wall_ms, at) = ((self.wall)(), Instant::now());
@@ -182,8 +191,7 @@ mod tests {
         })
     }
 
-    /// Goal: one wrong clock does not move shard time; a confirmed clock may jump. Method: paused time, a wall clock set
-    /// by hand.
+    /// A single wrong clock does not move shard time, but a confirmed clock may jump.
     #[tokio::test(start_paused = true)]
     async fn jumps_require_majority_confirmation() {
         let wall = Arc::new(AtomicU64::new(1_000_000));
@@ -204,7 +212,7 @@ mod tests {
         assert_eq!(
             clock.now_ms(),
             1_000_010 + UNCONFIRMED_STEP_MS,
-            "a jump is not followed"
+            "a forward jump is ignored"
         );
 
         wall.store(10, Ordering::Relaxed);
@@ -212,7 +220,7 @@ mod tests {
         assert_eq!(
             clock.now_ms(),
             1_000_020 + UNCONFIRMED_STEP_MS,
-            "a jump back is not followed"
+            "a backward jump is ignored"
         );
 
         wall.store(90_000_000, Ordering::Relaxed);
@@ -220,8 +228,9 @@ mod tests {
         assert_eq!(clock.now_ms(), 90_000_000, "a confirmed jump is followed");
     }
 
-    /// The clocks of all nodes were an hour ahead for a moment, and every later message was dated an hour ahead. Method:
-    /// paused time; the clocks go an hour ahead and back, and the time is read repeatedly for two hours.
+    /// Regression: after all clocks were briefly an hour ahead, every later message was dated an
+    /// hour ahead. The test moves the clocks forward an hour and back, then reads the time
+    /// repeatedly for two hours.
     #[tokio::test(start_paused = true)]
     async fn client_time_recovers_immediately_after_clocks_were_ahead() {
         const HOUR_MS: u64 = 3_600_000;
@@ -229,22 +238,26 @@ mod tests {
         let clock = clock(&wall, &Arc::new(AtomicBool::new(true)));
         clock.begin_term(at(NOW_MS));
         wall.store(NOW_MS + HOUR_MS, Ordering::Relaxed);
-        assert_eq!(clock.now(), at(NOW_MS + HOUR_MS), "most clocks say so");
+        assert_eq!(
+            clock.now(),
+            at(NOW_MS + HOUR_MS),
+            "a majority confirms the jump"
+        );
         wall.store(NOW_MS, Ordering::Relaxed);
         let mut before = clock.now();
         assert_eq!(before.ahead_ms, HOUR_MS);
         assert_eq!(before.client_time_ms(7 * 24 * HOUR_MS), NOW_MS);
-        // With a dedup window of an hour, messages dated an hour back would be rejected for good.
+        // With a one-hour dedup window, messages dated an hour back would be rejected permanently.
         assert_eq!(before.client_time_ms(HOUR_MS), NOW_MS + HOUR_MS / 2);
-        // The next leader continues from the time in the state, also after a long pause.
+        // The next leader resumes from the time in the state, even after a long gap.
         let next = self::clock(&wall, &Arc::new(AtomicBool::new(true)));
         next.begin_term(before);
         wall.store(NOW_MS + HOUR_MS, Ordering::Relaxed);
-        assert!(next.now().ahead_ms <= 1, "the clocks were right");
+        assert!(next.now().ahead_ms <= 1, "the clocks were correct");
         wall.store(NOW_MS, Ordering::Relaxed);
         let mut elapsed_ms = 0;
         while before.ahead_ms > 0 {
-            // At first the clock is read more often than once a millisecond.
+            // Initially, the clock is read more than once per millisecond.
             let step = Duration::from_micros(if elapsed_ms < 100 { 300 } else { 60_000_000 });
             tokio::time::advance(step).await;
             elapsed_ms += u64::try_from(step.as_micros()).unwrap_or(0).div_ceil(1_000);
@@ -257,8 +270,8 @@ mod tests {
         assert!((2 * HOUR_MS).abs_diff(elapsed_ms) < 120_000, "{elapsed_ms}");
     }
 
-    /// A host without a hardware clock starts in the past until it reaches a time server. Shard time once advanced by
-    /// half of that correction, and messages expired.
+    /// A host without a hardware clock starts in the past until it reaches a time server.
+    /// Regression: shard time advanced by half of that correction, and messages expired.
     #[tokio::test(start_paused = true)]
     async fn correcting_slow_clocks_does_not_advance_shard_time() {
         const BEHIND_MS: u64 = 90 * 24 * 3_600_000;
@@ -270,9 +283,9 @@ mod tests {
         assert!(clock.now_ms() <= NOW_MS + 1, "{}", clock.now_ms());
     }
 
-    /// A new cluster, or a cluster that was down for long, accepts no message before its time is settled: after the jump
-    /// the message would expire at once. Found by sends that were rejected as too old, because the time of one shard had
-    /// jumped and the time of another had not.
+    /// A new cluster, or one that was down for a long time, accepts no messages until its time has
+    /// settled, because they would expire right after the jump. Found when sends were rejected as
+    /// too old, because one shard's time had jumped and another's had not.
     #[tokio::test(start_paused = true)]
     async fn time_settles_once_it_matches_wall_clock() {
         let wall = Arc::new(AtomicU64::new(90_000_000));
@@ -283,13 +296,16 @@ mod tests {
         confirmed.store(true, Ordering::Relaxed);
         assert!(clock.is_settled());
         confirmed.store(false, Ordering::Relaxed);
-        assert!(clock.is_settled(), "for the rest of the term");
+        assert!(clock.is_settled(), "stays settled for the rest of the term");
         clock.begin_term(at(80_000_000));
-        assert!(!clock.is_settled(), "but not in the next");
+        assert!(!clock.is_settled(), "a new term starts unsettled");
         clock.begin_term(at(100_000_000));
-        assert!(!clock.is_settled(), "this clock may be slow");
+        assert!(!clock.is_settled(), "the wall clock may be behind");
         confirmed.store(true, Ordering::Relaxed);
-        assert!(clock.is_settled(), "it is not, and nothing will jump");
+        assert!(
+            clock.is_settled(),
+            "the wall clock is confirmed, so no jump follows"
+        );
         assert_eq!(clock.now_ms(), 100_000_000);
     }
 }

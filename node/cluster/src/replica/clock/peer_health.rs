@@ -1,4 +1,4 @@
-//! What the other nodes report about their clocks and disks.
+//! Clock and disk reports from the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use super::{UNCONFIRMED_STEP_MS, millis};
 
-/// What this node knows about the clocks and disks of the other nodes. Each node has one `Vitals`, filled by its
-/// controller.
+/// The clock and disk health of the other nodes. Each node has one `PeerHealth`, which its
+/// controller updates.
 #[derive(Debug, Default)]
 pub struct PeerHealth {
     reports: Mutex<BTreeMap<NodeId, Report>>,
-    /// When this node first asked each other one.
+    /// Time at which this node first probed each peer.
     first_probed: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
@@ -28,32 +28,33 @@ struct Report {
     own_wall_ms: u64,
 }
 
-/// What another node has reported about itself.
+/// A node's report on its own health.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct HealthReading {
-    /// The other node's wall clock at the time of the reading, milliseconds since the Unix epoch. Not its offset from
-    /// this node's clock: an old offset would still confirm this node's clock after that has jumped.
+    /// The node's wall clock at the time of the reading, in milliseconds since the Unix epoch. This
+    /// is not stored as an offset from the local clock, because a stale offset would still confirm
+    /// the local clock after a jump.
     pub wall_ms: u64,
-    /// The node's disk is below its reserve.
+    /// The node's free disk space is below its reserve.
     pub disk_low: bool,
-    /// The node is stopping.
+    /// The node is shutting down.
     pub leaving: bool,
-    /// How long a sync of the node's disk usually takes; zero if that is not known.
+    /// Typical sync latency of the node's disk; zero if unknown.
     pub sync_latency: Duration,
-    /// The node's disk is far slower than those of the others.
+    /// The node's disk is far slower than those of the other nodes.
     pub disk_slow: bool,
-    /// The node's sessions. `None` while it should get no clients.
+    /// Number of sessions on the node. `None` while it should receive no clients.
     pub sessions: Option<u64>,
 }
 
 impl PeerHealth {
-    /// Call this before a node is asked for a reading. Its silence begins with the first question.
+    /// Call this before probing a node. Its silence is measured from the first probe.
     pub fn record_probe(&self, node: NodeId) {
         let mut first_probed = self.first_probed.lock();
         first_probed.entry(node).or_insert_with(Instant::now);
     }
 
-    /// Notes another node's reading, while this node's wall clock shows `own_wall_ms`.
+    /// Records a peer's reading, taken when the local wall clock was `own_wall_ms`.
     pub fn record(&self, node: NodeId, reading: HealthReading, own_wall_ms: u64) {
         let report = Report {
             reading,
@@ -63,9 +64,10 @@ impl PeerHealth {
         self.reports.lock().insert(node, report);
     }
 
-    /// Whether the clocks of a majority of `nodes` are within `within_ms` of `wall_ms`, which this node's clock shows
-    /// now. This node counts as one of `nodes`. Readings from before a jump of this node's clock do not count: the other
-    /// clock may have been as wrong then as this node's clock is now. Each node is asked again within 1 s.
+    /// Whether the clocks of a majority of `nodes` are within `tolerance_ms` of `wall_ms`, the
+    /// current local time. This node counts as one of `nodes`. Readings taken before a jump of the
+    /// local clock are ignored, because the peer's clock may have been as wrong then as the local
+    /// clock is now. Each node is probed again within 1 s.
     #[must_use]
     pub fn is_clock_confirmed(
         &self,
@@ -81,9 +83,10 @@ impl PeerHealth {
         2 * (agreeing + 1) > nodes.len()
     }
 
-    /// This node's clock, which shows `wall_ms` now, minus the time that most clocks of `nodes` agree on, milliseconds.
-    /// `None` if a majority of `nodes` has not answered lately, or if most of their clocks are not within `within_ms` of
-    /// each other: when two clocks differ, it is unknown which of them is wrong.
+    /// Returns the local time `wall_ms` minus the time that most clocks of `nodes` agree on, in
+    /// milliseconds. `None` if no majority of `nodes` has responded recently, or if most of their
+    /// clocks are not within `tolerance_ms` of each other: when two clocks differ, either could be
+    /// wrong.
     #[must_use]
     pub fn clock_offset_ms(
         &self,
@@ -108,7 +111,8 @@ impl PeerHealth {
             .then(|| wall_ms.cast_signed().wrapping_sub(agreed.cast_signed()))
     }
 
-    /// Time since another node's last report. If there was none, time since this node first asked; zero if it never asked.
+    /// Returns the time since a peer's last report or, if there was none, since the first probe.
+    /// Zero if the peer was never probed.
     #[must_use]
     pub fn silence(&self, node: NodeId) -> Duration {
         let reported = self.reports.lock().get(&node).map(|report| report.at);
@@ -116,7 +120,7 @@ impl PeerHealth {
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// The sessions of the other nodes that have reported lately that they take clients.
+    /// Returns the session counts of the peers that have recently reported accepting clients.
     #[must_use]
     pub fn sessions(&self) -> BTreeMap<NodeId, u64> {
         let reports = self.reports.lock();
@@ -125,7 +129,7 @@ impl PeerHealth {
         counts.collect()
     }
 
-    /// Whether another node has reported lately that its disk is nearly full.
+    /// Whether a peer has recently reported that its disk is nearly full.
     #[must_use]
     pub fn is_disk_low(&self, node: NodeId) -> bool {
         let reports = self.reports.lock();
@@ -133,7 +137,8 @@ impl PeerHealth {
         report.is_some_and(|report| is_fresh(report.at) && report.reading.disk_low)
     }
 
-    /// Whether a node has reported lately that its disk has room and is not slow, and that it is not stopping.
+    /// Whether a node has recently reported that its disk is neither full nor slow, and that it is
+    /// not shutting down.
     #[must_use]
     pub fn can_lead(&self, node: NodeId) -> bool {
         let reports = self.reports.lock();
@@ -144,7 +149,8 @@ impl PeerHealth {
             })
     }
 
-    /// Whether this node's disk, whose syncs usually take so long, is far slower than those of the other nodes.
+    /// Whether the local disk, with the given typical sync latency, is far slower than those of the
+    /// other nodes.
     #[must_use]
     pub fn is_disk_slow(&self, sync_latency: Duration) -> bool {
         let reports = self.reports.lock();
@@ -155,7 +161,7 @@ impl PeerHealth {
         )
     }
 
-    /// Whether a node's clock was within `within_ms` of this node's clock at the last reading.
+    /// Whether a node's clock was within `tolerance_ms` of the local clock at the last reading.
     #[must_use]
     pub fn is_clock_in_sync(&self, node: NodeId, tolerance_ms: u64) -> bool {
         let reports = self.reports.lock();
@@ -164,7 +170,8 @@ impl PeerHealth {
         })
     }
 
-    /// The recent readings of `nodes`. Their clocks are advanced by the time that has passed since each reading.
+    /// Returns the recent reports from `nodes`, with their clocks advanced by the time elapsed
+    /// since each reading.
     fn fresh_reports(&self, nodes: &BTreeSet<NodeId>) -> impl Iterator<Item = Report> + use<> {
         let reports = self.reports.lock();
         let existing = nodes.iter().filter_map(|node| reports.get(node));
@@ -190,12 +197,13 @@ fn is_fresh(at: Instant) -> bool {
 mod tests {
     use super::*;
 
-    /// Otherwise the other nodes would return leaderships to a node that is stopping but still answers them.
+    /// Otherwise the other nodes would transfer leadership back to a node that is shutting down but
+    /// still responds.
     #[tokio::test(start_paused = true)]
     async fn stopping_or_disk_low_node_cannot_lead() {
         let health = PeerHealth::default();
         let node = NodeId::from_random([1; 16]);
-        assert!(!health.can_lead(node), "nothing is known of it");
+        assert!(!health.can_lead(node), "no report yet");
         let healthy = HealthReading::default();
         for (reading, expected) in [
             (healthy, true),
@@ -227,7 +235,7 @@ mod tests {
         }
         assert!(
             !health.is_clock_in_sync(NodeId::from_random([2; 16]), 10),
-            "not heard of"
+            "unknown node"
         );
         for (own_wall_ms, in_sync) in [(0, true), (10, true), (11, false)] {
             health.record(
@@ -241,10 +249,10 @@ mod tests {
             assert_eq!(health.is_clock_in_sync(node, 10), in_sync, "{own_wall_ms}");
         }
         tokio::time::advance(REPORT_AGE_MAX).await;
-        assert!(!health.can_lead(node), "it has not been heard of lately");
+        assert!(!health.can_lead(node), "the report is stale");
     }
 
-    /// A node that joined a moment ago once counted as silent since the start of the node that judged it.
+    /// Regression: a node that had just joined counted as silent since the observing node started.
     #[tokio::test(start_paused = true)]
     async fn silence_is_measured_from_first_probe() {
         const LONG: Duration = Duration::from_secs(3_600);
@@ -276,9 +284,8 @@ mod tests {
         }
     }
 
-    /// A leader's clock jumped, and readings from before the jump confirmed it: messages that the shard had accepted
-    /// would have expired. Method: paused time; the other clocks are noted once, this node's clock jumps between two
-    /// checks.
+    /// Regression: a leader's clock jumped and readings from before the jump confirmed it, which
+    /// would have expired messages that the shard had accepted.
     #[tokio::test(start_paused = true)]
     async fn readings_before_clock_jump_do_not_confirm_it() {
         const TEN_YEARS_MS: u64 = 315_360_000_000;
@@ -298,13 +305,13 @@ mod tests {
         assert_eq!(
             health.clock_offset_ms(&all, now + 5_000, 30_000),
             Some(0),
-            "the others' clocks went on"
+            "the peers' clocks have advanced"
         );
     }
 
-    /// Another node's clock was wrong for a while, and then this node's clock was wrong by the same amount. The old
-    /// reading of the other clock confirmed the jump, and shard time was ten minutes ahead of all clocks. Found by the
-    /// simulation.
+    /// Regression: a peer's clock was wrong for a while, and later the local clock was wrong by the
+    /// same amount. The peer's old reading confirmed the jump, leaving shard time ten minutes ahead
+    /// of all clocks. Found by the simulation.
     #[tokio::test(start_paused = true)]
     async fn old_reading_with_same_skew_does_not_confirm_jump() {
         const TEN_MINUTES_MS: u64 = 600_000;
@@ -329,25 +336,25 @@ mod tests {
         health.record(node(2), reading_at(now + 41_000), now);
         assert!(
             !health.is_clock_confirmed(&all, now, 30_000),
-            "both others disagree"
+            "both peers disagree"
         );
         assert_eq!(
             health.clock_offset_ms(&all, now, 30_000),
             Some(-40_000),
-            "so this one is slow"
+            "the local clock is behind"
         );
         health.record(node(2), reading_at(now - 20), now);
         assert!(health.is_clock_confirmed(&all, now, 30_000));
         tokio::time::advance(REPORT_AGE_MAX).await;
         assert!(
             !health.is_clock_confirmed(&all, now + 10_000, 30_000),
-            "old readings do not count"
+            "stale readings do not count"
         );
     }
 
-    /// With half of a cluster dead, shards that had their majority rejected messages and logins, because the dead nodes
-    /// were asked for the time too. Method: five nodes; the three nodes of one shard are judged alone, once for and once
-    /// against a clock.
+    /// Regression: with half of a cluster down, shards that still had a majority rejected messages
+    /// and logins, because the dead nodes counted toward clock confirmation. Of five nodes, only
+    /// the shard's three decide, both for and against a clock.
     #[tokio::test(start_paused = true)]
     async fn only_shard_nodes_confirm_time() {
         let (health, now) = (PeerHealth::default(), 1_000_000);
@@ -356,7 +363,7 @@ mod tests {
         assert!(health.is_clock_confirmed(&shard, now, 30_000));
         assert!(
             !health.is_clock_confirmed(&nodes(0..5), now, 30_000),
-            "three are dead"
+            "three nodes are down"
         );
         health.record(node(1), reading_at(now + 40_000), now);
         for other in &nodes(3..5) {
@@ -366,8 +373,9 @@ mod tests {
         assert!(health.is_clock_confirmed(&nodes(0..5), now, 30_000));
     }
 
-    /// With one of three nodes dead, the node with the right clock gave its leaderships to the node whose clock was ten
-    /// years ahead: the later of two clocks counted as the median.
+    /// Regression: with one of three nodes down, the node with the correct clock transferred its
+    /// leaderships to the node that was ten years ahead, because the later of two clocks counted as
+    /// the median.
     #[tokio::test(start_paused = true)]
     async fn offset_is_unknown_when_two_clocks_disagree() {
         let (health, all) = (PeerHealth::default(), nodes(0..3));

@@ -1,4 +1,5 @@
-//! One attachment or watch: its position in the queue and in the receipts, its credit, and the pushes to it.
+//! A single attachment or watch: its queue and receipt positions, its credits, and the pushes sent
+//! to it.
 
 use roost_base::metrics;
 use roost_base::types::{DeviceId, NodeId, UserId};
@@ -12,14 +13,14 @@ use super::DeliveryTarget;
 use crate::peer::{LinkId, LinkPushes};
 use crate::replica::clock::ShardClock;
 
-/// Entries in one push.
+/// Maximum number of entries per push.
 const PAGE_ENTRIES: usize = 128;
-/// Bytes of bodies, or of receipts, in one push, unless a single entry or receipt is larger.
+/// Maximum bytes of bodies or receipts per push, unless a single entry or receipt is larger.
 const PAGE_BYTES: u64 = 256 * 1024;
-/// Receipts in one push.
+/// Maximum number of receipts per push.
 const PAGE_RECEIPTS: usize = 256;
 
-/// A session's attachment at the leader.
+/// A session's attachment on the leader.
 pub(super) struct Attachment {
     pub(super) link: LinkId,
     pub(super) number: u64,
@@ -27,27 +28,30 @@ pub(super) struct Attachment {
     pub(super) rank: Rank,
     pushes: LinkPushes,
     queue: Option<QueueState>,
-    /// Receipts after this revision have not been pushed yet. `None` if the session wants no receipts.
+    /// Receipts after this revision have not been pushed yet. `None` if the session did not request
+    /// receipts.
     receipts_after: Option<u64>,
-    /// Credit for receipts, signals, and pushes that only name expired entries. The window for entries does not count these.
+    /// Credits for receipts, ephemeral events, and pushes that only list expired entries. These do
+    /// not count against the entry window.
     credit_notices: i64,
 }
 
 struct QueueState {
     incarnation: u64,
     next_seq: u64,
-    /// Copies of messages that the device itself has sent, just before `next_seq`. The session is told of them with the next
-    /// push. They alone are no reason for a push, because the client would have to acknowledge each message that it sends.
+    /// Copies of the device's own messages, immediately before `next_seq`. They are reported with
+    /// the next push, but do not trigger one, because the client would then have to acknowledge
+    /// every message it sends.
     own: Vec<v1::Range>,
-    /// The session has not reached the end of the queue yet. There it is told of `own` at once, so that its client can know that it has
-    /// everything.
+    /// Whether the session has yet to reach the end of the queue. When it does, `own` is reported
+    /// immediately, so that the client knows it has caught up.
     is_catching_up: bool,
     credit_entries: i64,
     credit_bytes: i64,
 }
 
-/// Orders the attachments of a device by age: first by the start of the client, then by the start of the session. The
-/// order in which their requests arrive does not matter.
+/// Orders a device's attachments by age: first by client start, then by session start. The order in
+/// which their requests arrive is irrelevant.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     client: (u64, u64, u64),
@@ -56,7 +60,8 @@ pub(super) struct Rank {
 
 impl Rank {
     fn from_request(request: &AttachRequest) -> Self {
-        /// Two replicas may lead in the same term, one after the other. The replica with the lower id leads first.
+        /// Two replicas may lead consecutively in the same term. The one with the lower id leads
+        /// first.
         fn sort_key(epoch: Epoch) -> (u64, u64, u64) {
             (epoch.term, epoch.replica, epoch.counter)
         }
@@ -69,7 +74,7 @@ impl Rank {
 }
 
 impl Attachment {
-    /// Creates the attachment that a session requests.
+    /// Creates an attachment from a session's request.
     pub(super) fn new(
         request: &AttachRequest,
         receipts_after: u64,
@@ -104,13 +109,14 @@ impl Attachment {
         self.queue.is_none()
     }
 
-    /// Whether entries or receipts are pushed to this session. A session that only sends gets one push: the end of its
-    /// attachment.
+    /// Whether entries or receipts are pushed to this session. A send-only session gets a single
+    /// push, when its attachment closes.
     pub(super) fn receives_pushes(&self) -> bool {
         self.queue.is_some() || self.receipts_after.is_some()
     }
 
-    /// Whether the two attachments exclude each other: a device has one attachment, besides any number of watches.
+    /// Whether the two attachments conflict. A device has at most one attachment, plus any number
+    /// of watches.
     pub(super) fn conflicts_with(&self, other: &Self) -> bool {
         !self.is_watch() && !other.is_watch() && self.device == other.device
     }
@@ -123,13 +129,13 @@ impl Attachment {
         }
     }
 
-    /// Sends the last push. Without an error the session attaches again.
+    /// Sends the final push. If there is no error, the session reattaches.
     pub(super) fn close(&self, error: Option<v1::Error>, leader: Option<NodeId>) {
         let leader = leader.map(|node| node.to_string()).unwrap_or_default();
         self.push(push::Push::Ended(Ended { error, leader }));
     }
 
-    /// Pushes one page of entries; true if there may be another page.
+    /// Pushes one page of entries. Returns true if there may be more.
     pub(super) fn push_entries(
         &mut self,
         reader: &Reader<'_>,
@@ -178,7 +184,7 @@ impl Attachment {
         Ok(page.is_full)
     }
 
-    /// As [`Attachment::push_entries`], for receipts.
+    /// Like [`Attachment::push_entries`], but for receipts.
     pub(super) fn push_receipts(
         &mut self,
         reader: &Reader<'_>,
@@ -203,7 +209,7 @@ impl Attachment {
         Ok(true)
     }
 
-    /// Passes a signal on, if the session has room for it.
+    /// Pushes an ephemeral event if the session has a credit for it.
     pub(super) fn push_ephemeral(&mut self, event: &EphemeralRequest) -> bool {
         let has_credit = !self.is_watch() && self.credit_notices > 0;
         if has_credit {
@@ -222,7 +228,7 @@ impl Attachment {
     }
 }
 
-/// The entries as a session gets them. Records how long they have waited.
+/// Converts stored entries to their wire form and records their delivery latency.
 fn prepare_entries(entries: Vec<(u64, Entry)>, now_ms: u64) -> Vec<v1::Entry> {
     let latency = metrics::DELIVERY_LATENCY.handle();
     let entries = entries.into_iter().map(|(seq, entry)| {
@@ -233,7 +239,7 @@ fn prepare_entries(entries: Vec<(u64, Entry)>, now_ms: u64) -> Vec<v1::Entry> {
     entries.collect()
 }
 
-/// The bytes that an entry uses in a session's window.
+/// Returns the bytes that an entry consumes in a session's window.
 #[must_use]
 pub fn body_bytes(entry: &v1::Entry) -> usize {
     entry
@@ -242,7 +248,7 @@ pub fn body_bytes(entry: &v1::Entry) -> usize {
         .map_or(0, |envelope| envelope.body.len())
 }
 
-/// The credit for notices that a push of receipts uses.
+/// Returns the notice credits that a push of receipts consumes.
 fn notice_cost(receipts: &v1::Receipts) -> i64 {
     receipts.receipts.len().max(1) as i64
 }

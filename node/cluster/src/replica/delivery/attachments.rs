@@ -1,4 +1,4 @@
-//! The attachments at this leader. They are also the only record of which devices are online.
+//! The leader's attachment table, which is also the only record of which devices are online.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -11,26 +11,27 @@ use roost_proto::v1::{self, Code};
 use super::attachment::{Attachment, rejection};
 use crate::peer::LinkId;
 
-/// Attachments by user, and by their number on a link.
+/// Attachments, indexed by user and by their number on a link.
 #[derive(Default)]
 pub(super) struct Attachments {
-    /// Set when the replica has stopped, so that nothing more would be pushed.
+    /// Set once the replica has stopped, after which nothing would be pushed.
     closed: bool,
     users: BTreeMap<UserId, Vec<Attachment>>,
-    /// Which user an attachment number on a link belongs to.
+    /// The user that each attachment number on a link belongs to.
     user_by_number: BTreeMap<(LinkId, u64), UserId>,
     /// Users with something to push; a subset of `users`.
     ready: BTreeSet<UserId>,
     watches: usize,
-    /// Devices whose attachments have ended since the last [`Attachments::take_left`].
+    /// Devices whose attachments have ended since the last [`Attachments::take_detached`].
     detached: BTreeSet<(UserId, DeviceId)>,
 }
 
 impl Attachments {
-    /// Adds an attachment and ends an older attachment of the same device.
+    /// Adds an attachment and closes any older attachment of the same device.
     ///
     /// # Errors
-    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` if there is no room, `UNAVAILABLE` once closed.
+    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` at the attachment limit,
+    /// `UNAVAILABLE` once closed.
     pub(super) fn add(
         &mut self,
         user: UserId,
@@ -54,20 +55,20 @@ impl Attachments {
         if !self.has_capacity(&user, &attachment, max) {
             return Err(rejection(
                 Code::Overloaded,
-                "too many sessions are attached at this shard, or too many of this user",
+                "too many sessions are attached to this shard, in total or for this user",
                 true,
             ));
         }
         for other in self.take(&user, |other| attachment.conflicts_with(other)) {
-            // If the same session attaches again over another link, its old attachment ends without an error: the session
-            // is not over.
+            // If the same session reattaches over another link, its old attachment closes without
+            // an error, because the session continues.
             let error = (other.rank != attachment.rank).then(displaced_error);
             other.close(error, None);
         }
         self.user_by_number
             .insert((attachment.link, attachment.number), user.clone());
         self.watches += usize::from(attachment.is_watch());
-        // Most users have one device. A vector that grows by itself would start with room for four.
+        // Most users have one device, and the first push would otherwise allocate space for four.
         let user_attachments = self.users.entry(user.clone());
         user_attachments
             .or_insert_with(|| Vec::with_capacity(1))
@@ -76,9 +77,9 @@ impl Attachments {
         Ok(())
     }
 
-    /// Whether there is room for one more attachment. The one attachment of a device that receives its queue only needs a
-    /// free place. Watches are unlimited in number per device, so a user's watches may take at most as many places as
-    /// they leave free.
+    /// Whether there is capacity for one more attachment. A device's single queue attachment only
+    /// needs a free slot. A device may have any number of watches, so a user's watches may occupy
+    /// at most as many slots as they leave free.
     fn has_capacity(&self, user: &UserId, attachment: &Attachment, max: usize) -> bool {
         let user_attachments = || self.users.get(user).into_iter().flatten();
         let replaced = user_attachments()
@@ -96,12 +97,12 @@ impl Attachments {
         share.has_capacity(1) && share.allows(held as u64, 1)
     }
 
-    /// The attachments of a user.
+    /// Returns a user's attachments.
     pub(super) fn for_user(&mut self, user: &UserId) -> impl Iterator<Item = &mut Attachment> {
         self.users.get_mut(user).into_iter().flatten()
     }
 
-    /// A page of the attached devices, in order, of at most `users_max` users after `after`.
+    /// Returns the attached devices, in order, of at most `users_max` users after `after`.
     pub(super) fn page(&self, after: Option<&UserId>, users_max: usize) -> Vec<(UserId, DeviceId)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let users = self.users.range::<UserId, _>((from, Bound::Unbounded));
@@ -140,7 +141,7 @@ impl Attachments {
         taken
     }
 
-    /// The devices whose attachments have ended. Some may be attached again.
+    /// Returns and clears the devices whose attachments have ended. Some may have reattached.
     pub(super) fn take_detached(&mut self) -> BTreeSet<(UserId, DeviceId)> {
         std::mem::take(&mut self.detached)
     }
@@ -171,7 +172,7 @@ impl Attachments {
         }
     }
 
-    /// Adds credit to an attachment; false if the attachment does not exist (any more).
+    /// Adds credits to an attachment. Returns false if the attachment does not exist.
     pub(super) fn grant(&mut self, link: LinkId, grant: &Grant) -> bool {
         let Some(user) = self.user_by_number.get(&(link, grant.attachment)).cloned() else {
             return false;
@@ -185,7 +186,8 @@ impl Attachments {
         true
     }
 
-    /// Marks a user for delivery; false if no session of the user receives pushes, or if the user is already marked.
+    /// Marks a user as ready for delivery. Returns false if none of the user's sessions receives
+    /// pushes, or if the user is already marked.
     pub(super) fn wake(&mut self, user: &UserId) -> bool {
         let mut attached = self.users.get(user).into_iter().flatten();
         attached.any(Attachment::receives_pushes) && self.ready.insert(user.clone())
@@ -200,7 +202,7 @@ impl Attachments {
         self.closed = true;
     }
 
-    /// The number of device attachments and the number of watches.
+    /// Returns the number of device attachments and the number of watches.
     pub(super) fn counts(&self) -> (usize, usize) {
         (self.user_by_number.len() - self.watches, self.watches)
     }

@@ -1,8 +1,10 @@
-//! Delivery at a shard's leader: pushes entries and receipts to the attached sessions, as far as their credit allows.
+//! Delivery on a shard's leader: pushes entries and receipts to the attached sessions, as far as
+//! their credits allow.
 //!
-//! Everything is read from the applied state, and nothing is read for a session beyond the credit that it granted. A slow
-//! session therefore costs no memory, only rows that are stored anyway. The list of attachments ([`attachments`]) is soft
-//! state: a new leader starts without attachments, and each session attaches again from its current position.
+//! Everything is read from the applied state, and never beyond the credits that a session has
+//! granted. A slow session therefore uses no memory, only rows that are stored anyway. The
+//! attachment table ([`attachments`]) is soft state: a new leader starts with none, and each
+//! session reattaches at its current position.
 
 mod attachment;
 mod attachments;
@@ -26,7 +28,7 @@ use super::clock::ShardClock;
 use crate::peer::{LinkId, LinkPushes};
 use crate::raft::RaftGroup;
 
-/// Why a device may have no session any more.
+/// Returns the error for a device that may no longer have a session.
 pub(super) fn device_rejection(reason: Code) -> v1::Error {
     let message = match reason {
         Code::RegisteredElsewhere => "the phone number was registered on another device",
@@ -36,21 +38,21 @@ pub(super) fn device_rejection(reason: Code) -> v1::Error {
     rejection(reason, message, false)
 }
 
-/// Where an attachment's pushes go.
+/// The destination of an attachment's pushes.
 pub struct DeliveryTarget {
-    /// The link that the attach request came over.
+    /// The link on which the attach request arrived.
     pub link: LinkId,
     /// The channel for pushes on that link.
     pub pushes: LinkPushes,
 }
 
-/// All attachments of one shard at this node.
+/// All attachments of one shard on this node.
 pub struct Delivery {
     shard: ShardId,
     group: Arc<RaftGroup>,
     clock: Arc<ShardClock>,
     attachments_max: usize,
-    /// Damage that a read has found. The replica's supervisor checks it.
+    /// Corruption detected by a read. The replica's supervisor checks it.
     corruption: Arc<Mutex<Option<String>>>,
     table: Mutex<Attachments>,
     epoch: Mutex<Epoch>,
@@ -58,7 +60,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// Starts the task that pushes; it ends with `stop`.
+    /// Starts the delivery task, which runs until `stop` is cancelled.
     pub fn start(
         shard: ShardId,
         group: Arc<RaftGroup>,
@@ -82,13 +84,14 @@ impl Delivery {
         delivery
     }
 
-    /// Draws the epoch of a new session. It is higher than all epochs drawn before, here or by an earlier leader. The
-    /// caller must have confirmed by a quorum, after the session's request arrived, that `replica` leads in `term`.
+    /// Allocates the epoch of a new session. It is higher than all epochs allocated before, by this
+    /// or an earlier leader. The caller must have confirmed with a quorum, after the session's
+    /// request arrived, that `replica` leads in `term`.
     pub fn next_epoch(&self, term: u64, replica: ReplicaId) -> Epoch {
         /// Epochs per millisecond of shard time.
         const EPOCHS_PER_MS: u64 = 1_024;
-        // A restarted leader may continue its term. It has forgotten the epochs that it drew, but shard time never goes
-        // back.
+        // A restarted leader may resume its term. It has lost its last epoch, but shard time never
+        // goes backward.
         let counter = self.clock.now_ms().saturating_mul(EPOCHS_PER_MS);
         let mut last = self.epoch.lock();
         *last = Epoch {
@@ -99,11 +102,12 @@ impl Delivery {
         *last
     }
 
-    /// Registers an attachment or watch. The caller has checked leadership, device and cursor by a confirmed read. Only
-    /// receipts after the revision `receipts_after` are pushed.
+    /// Registers an attachment or watch. The caller must have validated leadership, device and
+    /// cursor with a confirmed read. Only receipts after revision `receipts_after` are pushed.
     ///
     /// # Errors
-    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` at the bound, `UNAVAILABLE` once closed.
+    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` at the attachment limit,
+    /// `UNAVAILABLE` once closed.
     pub fn attach(
         &self,
         user: UserId,
@@ -120,7 +124,7 @@ impl Delivery {
         Ok(())
     }
 
-    /// Adds room to a session's window.
+    /// Adds credits to a session's window.
     pub fn grant(&self, link: LinkId, grant: &Grant) {
         let granted = self.table.lock().grant(link, grant);
         if granted {
@@ -135,14 +139,14 @@ impl Delivery {
         self.update_metrics(&table);
     }
 
-    /// Removes all attachments that came over a closed link.
+    /// Removes all attachments of a closed link.
     pub fn handle_link_closed(&self, link: LinkId) {
         let mut table = self.table.lock();
         table.remove_link(link);
         self.update_metrics(&table);
     }
 
-    /// Wakes the delivery to these users: their queues or receipts have changed.
+    /// Schedules delivery for users whose queues or receipts have changed.
     pub fn wake<'u>(&self, users: impl Iterator<Item = &'u UserId>) {
         let mut table = self.table.lock();
         let mut woken = false;
@@ -155,7 +159,7 @@ impl Delivery {
         }
     }
 
-    /// Ends the sessions of a device that was removed or replaced, or whose account is suspended.
+    /// Closes the sessions of a device that was removed or replaced, or whose account is suspended.
     pub fn disconnect_device(&self, user: &UserId, device: DeviceId, reason: Code) {
         let mut table = self.table.lock();
         for attachment in table.take(user, |attachment| attachment.device == device) {
@@ -164,8 +168,8 @@ impl Delivery {
         self.update_metrics(&table);
     }
 
-    /// Ends the attachments of a user without an error. The sessions attach again, and learn whether the user has several
-    /// devices.
+    /// Closes a user's attachments without an error. The sessions reattach and thereby learn
+    /// whether the user has multiple devices.
     pub fn force_reattach(&self, user: &UserId) {
         let mut table = self.table.lock();
         for attachment in table.take(user, |_| true) {
@@ -181,13 +185,13 @@ impl Delivery {
         attachment.any(|attachment| attachment.device == device && !attachment.is_watch())
     }
 
-    /// The devices whose sessions have ended since the last call. Some may be attached again.
+    /// Returns the devices whose sessions have ended since the last call. Some may have reattached.
     pub fn take_detached(&self) -> BTreeSet<(UserId, DeviceId)> {
         self.table.lock().take_detached()
     }
 
-    /// Passes a signal to the sessions that receive the user's queue, or only to the one of `device`. Sessions that are too slow do
-    /// not get it. Returns how many get it.
+    /// Pushes an ephemeral event to the sessions that receive the user's queue, or only to that of
+    /// `device`. Slow sessions are skipped. Returns the number of sessions reached.
     pub fn push_ephemeral(
         &self,
         user: &UserId,
@@ -202,7 +206,7 @@ impl Delivery {
             .sum()
     }
 
-    /// A page of the attached devices, in order, of at most `users_max` users after `after`.
+    /// Returns the attached devices, in order, of at most `users_max` users after `after`.
     pub fn attached_devices(
         &self,
         after: Option<&UserId>,
@@ -211,7 +215,8 @@ impl Delivery {
         self.table.lock().page(after, users_max)
     }
 
-    /// Ends all attachments, because leadership was lost. The sessions attach again, at `leader` if it is known.
+    /// Closes all attachments after a loss of leadership. The sessions reattach, to `leader` if it
+    /// is known.
     pub fn close_all(&self, leader: Option<NodeId>) {
         let mut table = self.table.lock();
         for attachment in table.take_all() {
@@ -220,7 +225,7 @@ impl Delivery {
         self.update_metrics(&table);
     }
 
-    /// Ends all attachments and rejects new ones, including those whose request is already on its way.
+    /// Closes all attachments and rejects new ones, including requests already in flight.
     pub fn close(&self) {
         self.table.lock().close();
         self.close_all(None);
@@ -233,8 +238,9 @@ impl Delivery {
             let mut next = self.next_ready();
             while let Some(user) = next {
                 if let Err(error) = self.push_pages(&user) {
-                    // The sessions retry, and find the shard's next leader once this replica has stopped.
-                    tracing::error!(shard = %self.shard, %error, "cannot read a queue for delivery");
+                    // The sessions retry and find the shard's next leader once this replica has
+                    // stopped.
+                    tracing::error!(shard = %self.shard, %error, "failed to read a queue for delivery");
                     self.corruption
                         .lock()
                         .get_or_insert_with(|| error.to_string());
@@ -252,7 +258,7 @@ impl Delivery {
         self.table.lock().next_ready()
     }
 
-    /// Pushes one page to each attachment of a user.
+    /// Pushes one page to each of a user's attachments.
     fn push_pages(&self, user: &UserId) -> Result<(), storage::Error> {
         let view = self.group.view();
         let reader = super::reader(&view);

@@ -11,12 +11,12 @@ use tokio::sync::mpsc;
 use super::*;
 use crate::testing::{NOON_MS, SHARD, add, leader, messages, noon_clock, propose};
 
-/// A shard with accounts for Alice and Bob. Bob has five messages.
+/// Creates a shard with accounts for Alice and Bob. Bob has five messages.
 async fn delivery() -> (Arc<RaftGroup>, Arc<Delivery>) {
     delivery_with_limit(3).await
 }
 
-/// As [`delivery`], with room for `attachments_max` attachments.
+/// Like [`delivery`], but with capacity for `attachments_max` attachments.
 async fn delivery_with_limit(attachments_max: usize) -> (Arc<RaftGroup>, Arc<Delivery>) {
     let group = leader().await;
     let commands = vec![add("alice"), add("bob"), messages("bob", 1..=5)];
@@ -36,7 +36,7 @@ fn user(name: &str) -> UserId {
     UserId::parse(name).unwrap()
 }
 
-/// A session's side of an attachment.
+/// The session's end of an attachment.
 struct TestSession(mpsc::UnboundedReceiver<Push>);
 
 impl TestSession {
@@ -44,19 +44,19 @@ impl TestSession {
         self.0.recv().await.unwrap().push.unwrap()
     }
 
-    /// The seqs of the next push.
+    /// Returns the seqs in the next push.
     async fn seqs(&mut self) -> Vec<u64> {
         match self.next().await {
             push::Push::Entries(entries) => entries.entries.iter().map(|e| e.seq).collect(),
-            other => panic!("not entries: {other:?}"),
+            other => panic!("expected entries, got {other:?}"),
         }
     }
 
-    /// The revisions of the receipts in the next push.
+    /// Returns the receipt revisions in the next push.
     async fn revisions(&mut self) -> Vec<u64> {
         match self.next().await {
             push::Push::Receipts(page) => page.receipts.iter().map(|r| r.revision).collect(),
-            other => panic!("not receipts: {other:?}"),
+            other => panic!("expected receipts, got {other:?}"),
         }
     }
 
@@ -70,12 +70,12 @@ impl TestSession {
     async fn close_reason(&mut self) -> Option<Code> {
         match self.next().await {
             push::Push::Ended(ended) => ended.error.map(|error| error.code()),
-            other => panic!("not the end: {other:?}"),
+            other => panic!("expected the final push, got {other:?}"),
         }
     }
 }
 
-/// Attaches as the only attachment of the link. Without a cursor the attachment is a watch.
+/// Creates the link's only attachment. Without a cursor, the attachment is a watch.
 fn attach(
     delivery: &Delivery,
     name: &str,
@@ -85,7 +85,7 @@ fn attach(
     attach_at(delivery, name, link, request, 0)
 }
 
-/// As [`attach`], with only the receipts after a revision.
+/// Like [`attach`], but subscribes only to receipts after the given revision.
 fn attach_at(
     delivery: &Delivery,
     name: &str,
@@ -111,7 +111,7 @@ fn attach_at(
     )
 }
 
-/// A queue from its beginning, with a window.
+/// Returns a request for a queue from its beginning, with the given window.
 fn queue(entries: u32, bytes: u64) -> AttachRequest {
     AttachRequest {
         cursor: Some(Cursor {
@@ -185,7 +185,8 @@ async fn new_entries_are_pushed_to_attached_sessions() {
     );
 }
 
-/// Another device of Alice, and copies for it of two messages that her first device has sent.
+/// Returns commands that add a second device for Alice, and copies for it of two messages sent by
+/// her first device.
 fn copies() -> [command::Command; 2] {
     let laptop = command::Command::AddDevice(AddDevice {
         user: "alice".to_owned(),
@@ -214,8 +215,8 @@ fn copies() -> [command::Command; 2] {
     [laptop, copies]
 }
 
-/// A client must not acknowledge each message that it sends, and must not take its own messages for lost ones. So the leader
-/// names them only with the next message.
+/// A client should not have to acknowledge every message it sends, and must not mistake its own
+/// messages for lost ones. The leader therefore reports them only with the next message.
 #[tokio::test(start_paused = true)]
 async fn own_messages_are_reported_with_next_push() {
     let (group, delivery) = delivery().await;
@@ -228,7 +229,7 @@ async fn own_messages_are_reported_with_next_push() {
     propose(&group, vec![messages("alice", 1..=1)]).await;
     wake(&delivery, "alice");
     let push::Push::Entries(entries) = phone.next().await else {
-        panic!("not entries");
+        panic!("expected entries");
     };
     let own = [Range { first: 1, last: 2 }];
     assert_eq!(
@@ -238,21 +239,22 @@ async fn own_messages_are_reported_with_next_push() {
     assert_eq!(entries.entries[0].seq, 3);
 }
 
-/// Goal: a client can know when it has everything that waited. Method: the last entries are copies of messages that it has sent.
+/// A client can detect that it has received its entire backlog, even if the last entries are copies
+/// of its own messages.
 #[tokio::test(start_paused = true)]
 async fn own_messages_at_end_of_backlog_are_reported_immediately() {
     let (group, delivery) = delivery().await;
     propose(&group, copies().to_vec()).await;
     let (_, mut phone) = attach(&delivery, "alice", 7, queue(9, 1_000));
     let push::Push::Entries(entries) = phone.next().await else {
-        panic!("not entries");
+        panic!("expected entries");
     };
     assert_eq!(entries.own, [Range { first: 1, last: 2 }]);
     assert!(phone.is_silent().await);
 }
 
-/// A client with packet loss was displaced by its own older session. The older session had authenticated first, but its
-/// attach request arrived after that of the newer session.
+/// Regression: a client with packet loss was displaced by its own older session, which had
+/// authenticated first but whose attach request arrived last.
 #[tokio::test(start_paused = true)]
 async fn newest_session_wins_regardless_of_attach_order() {
     let (_group, delivery) = delivery().await;
@@ -261,9 +263,13 @@ async fn newest_session_wins_regardless_of_attach_order() {
     assert_eq!(attached, Ok(()));
     let (late, _) = attach(&delivery, "bob", 2, session(old));
     assert_eq!(late, Err(Code::Displaced));
-    assert!(receiver.is_silent().await, "the newer one stays");
+    assert!(
+        receiver.is_silent().await,
+        "the newer session stays attached"
+    );
 
-    // When the same session attaches over another link, its old attachment ends without an error.
+    // When the same session reattaches over another link, its old attachment closes without an
+    // error.
     let (reattached, mut reattached_receiver) = attach(&delivery, "bob", 3, session(new));
     assert_eq!(reattached, Ok(()));
     assert_eq!(receiver.close_reason().await, None);
@@ -277,8 +283,8 @@ async fn newest_session_wins_regardless_of_attach_order() {
     );
 }
 
-/// Two processes with the credentials of one device do not displace each other in turn. The process that began last stays
-/// attached, also when the other process reconnects.
+/// Two processes that share a device's credentials do not keep displacing each other. The one that
+/// started last stays attached, even when the other reconnects.
 #[tokio::test(start_paused = true)]
 async fn most_recently_started_client_wins() {
     let (_group, delivery) = delivery().await;
@@ -299,7 +305,8 @@ async fn most_recently_started_client_wins() {
     assert_eq!(alone, Ok(()));
 }
 
-/// openraft lets a restarted leader continue its term. The epochs that it drew before must not be drawn again.
+/// openraft lets a restarted leader resume its term, so it must not reuse the epochs that it
+/// allocated before.
 #[tokio::test(start_paused = true)]
 async fn epochs_increase_across_leader_restart_in_same_term() {
     let (group, before) = delivery().await;
@@ -365,11 +372,12 @@ async fn watch_displaces_no_session_and_sees_only_new_receipts() {
     wake(&delivery, "alice");
     assert!(
         watch.is_silent().await && device.is_silent().await,
-        "not twice"
+        "receipts are pushed only once"
     );
 }
 
-/// For a watch that did not read, every receipt was queued in memory, at the leader and at the session's node.
+/// Regression: for a watch that did not read, every receipt was buffered in memory, on both the
+/// leader and the session's node.
 #[tokio::test(start_paused = true)]
 async fn receipts_respect_flow_control() {
     let (group, delivery) = delivery().await;
@@ -377,7 +385,7 @@ async fn receipts_respect_flow_control() {
     add_receipts_for_alice(&group, 1..=5).await;
     wake(&delivery, "alice");
     assert_eq!(watch.revisions().await, [1, 2]);
-    assert!(watch.is_silent().await, "the watch has room for two");
+    assert!(watch.is_silent().await, "the watch has only two credits");
     let grant = Grant {
         attachment: 1,
         notices: 9,
@@ -387,8 +395,8 @@ async fn receipts_respect_flow_control() {
     assert_eq!(watch.revisions().await, [3, 4, 5]);
 }
 
-/// Receipts that all devices have acknowledged are deleted. A watch that has not received them must be told that it
-/// missed them.
+/// Receipts that all devices have acknowledged are deleted. A watch that has not received them must
+/// be notified of the gap.
 #[tokio::test(start_paused = true)]
 async fn slow_watch_is_notified_of_missed_receipts() {
     let (group, delivery) = delivery().await;
@@ -410,15 +418,15 @@ async fn slow_watch_is_notified_of_missed_receipts() {
     };
     delivery.grant(LinkId(1), &grant);
     let push::Push::Receipts(page) = watch.next().await else {
-        panic!("not receipts");
+        panic!("expected receipts");
     };
     assert_eq!((page.missed_up_to, page.receipts.len()), (3, 1));
     assert_eq!(page.receipts[0].revision, 4);
     assert!(watch.is_silent().await);
 }
 
-/// Pushes that only name expired entries needed no credit: for a client that did not read, one push for each expiry pass
-/// was queued.
+/// Regression: pushes that only list expired entries needed no credit, so every expiry pass
+/// buffered another push for a client that did not read.
 #[tokio::test(start_paused = true)]
 async fn pushes_of_only_expired_entries_require_credit() {
     let (group, delivery) = delivery().await;
@@ -441,7 +449,7 @@ async fn pushes_of_only_expired_entries_require_credit() {
     wake(&delivery, "bob");
     assert!(
         receiver.is_silent().await,
-        "entry 6 is gone, and there is no credit to say so"
+        "entry 6 is deleted, and there is no credit to report it"
     );
     let grant = Grant {
         attachment: 1,
@@ -460,7 +468,7 @@ async fn attachments_close_with_their_device_link_or_leader() {
     let (_, mut alice) = attach(&delivery, "alice", 2, watch());
     let (_, mut last) = attach(&delivery, "carol", 3, watch());
     let (rejected, _) = attach(&delivery, "dave", 4, watch());
-    assert_eq!(rejected, Err(Code::Overloaded), "the bound is three");
+    assert_eq!(rejected, Err(Code::Overloaded), "the limit is three");
 
     delivery.disconnect_device(&user("bob"), DeviceId(1), Code::RegisteredElsewhere);
     assert_eq!(bob.close_reason().await, Some(Code::RegisteredElsewhere));
@@ -470,12 +478,13 @@ async fn attachments_close_with_their_device_link_or_leader() {
     assert_eq!(
         last.close_reason().await,
         None,
-        "the session attaches again at another node"
+        "the session reattaches on another node"
     );
     assert_eq!(delivery.table.lock().counts(), (0, 0));
 }
 
-/// Any number of sessions of one device may watch. Once such sessions took the places of all other users.
+/// A device may have any number of watches. Regression: they could occupy the slots of all other
+/// users.
 #[tokio::test(start_paused = true)]
 async fn watches_of_one_user_leave_capacity_for_others() {
     let (_group, delivery) = delivery_with_limit(8).await;
@@ -485,11 +494,11 @@ async fn watches_of_one_user_leave_capacity_for_others() {
     let (bob, _receiver) = attach(&delivery, "bob", 9, AttachRequest::default());
     assert_eq!(bob, Ok(()));
     let (own_queue, _receiver) = attach(&delivery, "alice", 10, queue(1, 1));
-    assert_eq!(own_queue, Ok(()), "its own device still receives");
+    assert_eq!(own_queue, Ok(()), "the user's own device can still attach");
 }
 
-/// A session that attached while a damaged replica stopped waited forever: it received neither pushes nor the end of its
-/// attachment.
+/// Regression: a session that attached while a corrupt replica was stopping waited forever,
+/// receiving neither pushes nor the end of its attachment.
 #[tokio::test(start_paused = true)]
 async fn stopped_replica_rejects_attachments() {
     let (_group, delivery) = delivery().await;
@@ -507,7 +516,7 @@ async fn stopped_replica_rejects_attachments() {
     assert_eq!(
         receiver.close_reason().await,
         None,
-        "the session is told to attach again"
+        "the session is prompted to reattach"
     );
     let (late, _receiver) = attach(&delivery, "bob", 2, request);
     assert_eq!(late, Err(Code::Unavailable));

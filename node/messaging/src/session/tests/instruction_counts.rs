@@ -1,4 +1,5 @@
-//! A benchmark that counts instructions (docs/PERFORMANCE.md): a session sends to many users, and the leader answers at once.
+//! Instruction-count benchmark (docs/PERFORMANCE.md): a session sends to many users, and the leader
+//! responds immediately.
 
 use roost_cluster::listener::Connection;
 use roost_cluster::testing::{count_instructions, outcome_response, router};
@@ -26,7 +27,10 @@ fn handle_sends() {
     let (client, incoming) = mpsc::channel(MESSAGES);
     let send_frame = |frame| {
         let frame = Ok::<_, FrameReadError>(ClientFrame { frame: Some(frame) });
-        assert!(client.try_send(frame).is_ok(), "there is room for all");
+        assert!(
+            client.try_send(frame).is_ok(),
+            "the channel has capacity for every frame"
+        );
     };
     let mut frames = runtime.block_on(async {
         let script = MockPeers::new(|_, request| respond(request)).with_attachments();
@@ -62,7 +66,7 @@ pub(super) fn send(number: usize) -> Send {
     }
 }
 
-/// Authenticates every device and accepts every message, without looking at them.
+/// Authenticates every device and accepts every message without inspecting them.
 pub(super) fn respond(request: &Request) -> Option<Response> {
     match &request.request {
         Some(request::Request::Shard(ShardRequest {

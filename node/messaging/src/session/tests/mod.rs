@@ -16,7 +16,7 @@ use roost_proto::v1::{self, Hello, Ping, Send};
 
 use super::*;
 
-/// The shared context of a session of this device.
+/// Returns the shared context for a session of this device.
 pub(super) fn context(
     router: Arc<Router>,
     user: &str,
@@ -41,8 +41,8 @@ pub(super) fn context(
     })
 }
 
-/// Goal: a client that sends an undecodable frame is told so. If it were only cut off, it would connect and send the same
-/// again. Method: such a frame in place of hello, and one after a hello.
+/// A client that sends an undecodable frame, instead of `Hello` or after it, gets an error. If it
+/// were merely disconnected, it would reconnect and send the same frame again.
 #[tokio::test]
 async fn undecodable_frame_gets_goodbye() {
     let error = client_errors::permanent(Code::TooLarge, "9 MiB");
@@ -67,8 +67,8 @@ async fn undecodable_frame_gets_goodbye() {
     }
 }
 
-/// Goal: messages over the user's rate are rejected with the time to wait, and other frames pass. Method: with the default
-/// settings 10 MiB may be sent at once. Four more messages and a ping follow.
+/// Messages over the user's rate limit are rejected with a retry delay, while other frames pass.
+/// The default burst is 10 MiB; four more messages and a ping follow it.
 #[tokio::test(start_paused = true)]
 async fn rate_limited_messages_get_retry_delay() {
     const BURST: usize = 160;
@@ -118,9 +118,9 @@ fn authenticated() -> Response {
     }
 }
 
-/// Goal: a node that is cut off from the cluster sends its clients elsewhere and accepts no new ones. Found by partitions:
-/// clients waited for leaders that only the other nodes could reach. Method: a node with one replica of a group of three,
-/// whose other two never answer.
+/// A node that is partitioned from the cluster redirects its clients and accepts no new ones. Found
+/// by partition tests: clients waited for leaders that only the other nodes could reach. The node
+/// here hosts one of three replicas, and the other two never respond.
 #[tokio::test(start_paused = true)]
 async fn partitioned_node_redirects_all_clients() {
     let script = Arc::new(MockPeers::new(|_, _| None));
@@ -146,7 +146,7 @@ async fn partitioned_node_redirects_all_clients() {
     }
     assert!(
         futures::poll!(before.next()).is_pending(),
-        "the node may just wait for an election"
+        "the node may just be waiting for an election"
     );
     tokio::time::sleep(Duration::from_millis(150)).await;
     for _ in 0..10 {
@@ -163,8 +163,8 @@ async fn partitioned_node_redirects_all_clients() {
     }
 }
 
-/// Regression: all nodes had the same default name, and a stopping node left every server with its own name out of the
-/// goodbye. Its clients stayed with it until their time-out.
+/// Regression: all nodes had the same default name, and a stopping node omitted every server with
+/// its own name from the goodbye. Its clients stayed with it until they timed out.
 #[tokio::test]
 async fn stopping_node_lists_other_nodes_with_same_name() {
     let sessions = Sessions::new(router(&Arc::new(MockPeers::new(|_, _| None))));
@@ -172,14 +172,15 @@ async fn stopping_node_lists_other_nodes_with_same_name() {
     let mut frames = sessions.spawn(idle_client, Connection::default());
     sessions.drain(Duration::from_secs(1)).await;
     let Some(Out::Goodbye(mut goodbye)) = frames.next().await.unwrap().frame else {
-        panic!("no goodbye");
+        panic!("expected a goodbye");
     };
     goodbye.servers.sort();
     assert_eq!(goodbye.servers, ["host-2:7400", "host-3:7400"]);
 }
 
-/// Regression: after an update the last node had no sessions, and another one twice its share, until clients connected again by
-/// themselves. Method: 200 clients at this node and none at two others, of which the second one has fewer sessions.
+/// Regression: after a rolling update the last node had no sessions and another had twice its
+/// share, until clients reconnected on their own. Here this node has 200 clients and two others
+/// have few, the second one the fewest.
 #[tokio::test(start_paused = true)]
 async fn busiest_node_redirects_some_clients() {
     let script =

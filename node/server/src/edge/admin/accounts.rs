@@ -1,4 +1,4 @@
-//! The list of all accounts, and the export of one.
+//! Lists all accounts, and exports a single account.
 
 use roost_base::audit_log;
 use roost_base::types::{ShardId, UserId};
@@ -41,7 +41,7 @@ pub(super) async fn list_shard(
     }
 }
 
-/// Sends all rows of a user, page by page.
+/// Streams all of a user's rows, one page at a time.
 pub(super) async fn export(
     router: &Router,
     user: &UserId,

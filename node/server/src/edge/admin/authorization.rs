@@ -1,4 +1,4 @@
-//! Checks the admin token of each call, and writes the call to the administrators' log.
+//! Verifies the admin token of each call, and records the call in the audit log.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -32,14 +32,14 @@ impl AdminService {
             Ok(request.into_inner())
         } else {
             if let Some(calls) = self.rejections.record() {
-                // The call fails in any case, and the node's log reports the error.
+                // The call fails either way, and the error appears in the node's log.
                 drop(self.audit(Action::Rejected, None, &calls.to_string()).await);
             }
             Err(invalid_token_error())
         }
     }
 
-    /// Writes a command to the audit log. The caller must not carry it out if this fails.
+    /// Writes a command to the audit log. If this fails, the caller must not execute the command.
     pub(super) async fn audit(
         &self,
         command: Action,
@@ -47,11 +47,11 @@ impl AdminService {
         name: &str,
     ) -> Result<(), Status> {
         let written = self.write_line(command, user, name, None).await;
-        written.map_err(|reason| audit_log_error("was not carried out", &reason))
+        written.map_err(|reason| audit_log_error("was not executed", &reason))
     }
 
-    /// Carries out a change of an account between two lines of the audit log: the request and its
-    /// outcome. The change succeeds only if both are written.
+    /// Executes an account change between two audit log lines: the request and its outcome. The
+    /// change succeeds only if both are written.
     pub(super) async fn with_audit<T>(
         &self,
         command: Action,
@@ -70,8 +70,7 @@ impl AdminService {
             .write_line(command, Some(user), name, Some(outcome))
             .await;
         let value = result?;
-        written
-            .map_err(|reason| audit_log_error("was carried out, but must be repeated", &reason))?;
+        written.map_err(|reason| audit_log_error("was executed, but must be repeated", &reason))?;
         Ok(value)
     }
 
@@ -91,7 +90,8 @@ impl AdminService {
         }
     }
 
-    /// Returns the reason if the line is not on the disk within [`LOG_WITHIN`].
+    /// Appends a line to the audit log. Fails with the reason if the line is not on disk within
+    /// [`AUDIT_LOG_TIMEOUT`].
     async fn write_line(
         &self,
         command: Action,
@@ -121,13 +121,13 @@ impl AdminService {
         let reason = match tokio::time::timeout(AUDIT_LOG_TIMEOUT, written).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "the disk does not respond".to_owned(),
+            Err(_) => "the disk is not responding".to_owned(),
         };
         tracing::error!(reason, ?command, "cannot write admin.log");
         Err(reason)
     }
 
-    /// As [`check`](Self::check), for a call with a stream as its answer.
+    /// Like [`authorize`](Self::authorize), for a call with a streaming response.
     pub(super) async fn authorize_stream<T>(
         &self,
         request: Request<T>,
@@ -148,7 +148,7 @@ pub(super) struct StreamPermit {
 }
 
 impl StreamPermit {
-    /// Ends the stream with an error when the token is changed.
+    /// Wraps the stream so that it fails once the token is rotated.
     pub(super) fn guard<T>(
         self,
         stream: impl Stream<Item = Result<T, Status>> + Send + 'static,
@@ -165,7 +165,7 @@ impl StreamPermit {
     }
 }
 
-/// Returns whether a command has certainly not been applied.
+/// Returns whether the error guarantees that the command was not applied.
 fn is_final(status: &Status) -> bool {
     let error = roost_proto::status::decode_error(status);
     error.is_some_and(|error| !error.retryable && error.code() != Code::Internal)
@@ -173,8 +173,7 @@ fn is_final(status: &Status) -> bool {
 
 fn audit_log_error(consequence: &str, reason: &str) -> Status {
     let message = format!(
-        "the command {consequence}: this node cannot write admin.log ({reason}). Free space on its \
-         disk, or use another node"
+        "the command {consequence}: this node cannot write admin.log ({reason}). Free up space on its disk, or use another node"
     );
     to_status(&client_errors::retryable(Code::Unavailable, &message, 0))
 }

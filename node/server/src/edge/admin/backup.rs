@@ -1,5 +1,6 @@
-//! The cluster's side of a backup: the cut through all shards (`replica/backup_snapshot.rs`), and the bytes of its parts. Encryption and storage
-//! are the work of the caller ([`crate::backup`]).
+//! The cluster's side of a backup: takes a backup snapshot across all shards
+//! (`replica/backup_snapshot.rs`) and streams its parts. The caller is responsible for encryption
+//! and storage ([`crate::backup`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,23 +22,24 @@ use roost_proto::peer::{
 };
 use roost_proto::v1::{Code, Error};
 
-/// Time limit for each of the three steps of a cut. Together they are within the time-out of the caller.
+/// Timeout for each of the three phases of a backup snapshot. Together they fit within the caller's
+/// timeout.
 const PHASE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Time limit for a node to send a chunk, which may wait behind snapshots.
+/// Timeout for a node to send a chunk, which may be queued behind snapshot transfers.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Tries for one chunk.
+/// Maximum number of attempts per chunk.
 const CHUNK_ATTEMPTS_MAX: usize = 3;
 
 type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 
-/// Freezes the states of all user shards.
+/// Takes a backup snapshot of all user shards.
 pub(super) async fn take_snapshot(router: &Router) -> Result<BackupSnapshot, Error> {
     let id = rand::random();
     let held = run_phase(router, id, false).await?;
     let frozen = run_phase(router, id, true).await?;
-    // Read afterwards, so that no state has a higher level than this one.
+    // Read last, so that no shard's state has a higher feature level than the placement.
     let placement = router.refresh_placement(PHASE_TIMEOUT).await;
     let placement = placement.map_err(|error| client_errors::from_router(&error))?;
     Ok(BackupSnapshot {
@@ -52,7 +54,7 @@ pub(super) async fn take_snapshot(router: &Router) -> Result<BackupSnapshot, Err
     })
 }
 
-/// One step of a cut, at all leaders.
+/// Runs one phase of a backup snapshot on all shard leaders.
 async fn run_phase(
     router: &Router,
     snapshot_id: u64,
@@ -68,7 +70,7 @@ async fn run_phase(
                 Ok(response)
             }
             Ok(_) => Err(unavailable(&format!(
-                "shard {shard} has got another leader during the cut"
+                "shard {shard} changed leaders during the backup snapshot"
             ))),
             Err(error) => Err(client_errors::from_router(&error)),
         }
@@ -76,7 +78,7 @@ async fn run_phase(
     try_join_all(requests).await
 }
 
-/// The chunks of a frozen state.
+/// Streams the chunks of a shard's snapshot.
 pub(super) fn stream_shard(router: Arc<Router>, snapshot: &ShardSnapshot) -> Result<Chunks, Error> {
     let node = NodeId::parse(&snapshot.node);
     let node = node.map_err(|error| client_errors::permanent(Code::Invalid, &error.to_string()))?;
@@ -121,12 +123,12 @@ async fn fetch_chunk(
         }
     }
     Err(unavailable(&format!(
-        "the node that has frozen shard {} has stopped, or cannot be reached",
+        "the node that holds the snapshot of shard {} has stopped or is unreachable",
         read.shard
     )))
 }
 
-/// The blocks of a file, at this node's rate for snapshots.
+/// Streams the blocks of a file, throttled to this node's snapshot rate.
 pub(super) async fn stream_file(
     router: Arc<Router>,
     media: Arc<Media>,
@@ -137,7 +139,8 @@ pub(super) async fn stream_file(
     let blocks = stream::iter(numbers).then(move |number| {
         let (router, media, file) = (Arc::clone(&router), Arc::clone(&media), file.clone());
         async move {
-            // A final code, so that the caller can tell this from an outage of the cluster.
+            // Use a non-retryable code, so that the caller can distinguish this from a cluster
+            // outage.
             let unreadable =
                 |error: Error| client_errors::permanent(Code::NotDelivered, &error.message);
             let block = media.read_block(&file, number).await.map_err(unreadable)?;

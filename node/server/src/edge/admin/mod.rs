@@ -1,4 +1,4 @@
-//! The API for administrators: gRPC, with the admin token.
+//! The admin API: a gRPC service authenticated with the admin token.
 
 mod accounts;
 mod authorization;
@@ -44,22 +44,24 @@ use tonic::{Request, Response, Status};
 
 use super::to_status;
 
-/// Time limit for a shard to answer an operator's request. The client waits a little longer, so that it hears the reason.
+/// Timeout for a shard to respond to an operator's request. The client waits slightly longer, so
+/// that it receives the error.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long `status` waits for a node, which may be dead.
+/// Timeout for a status request to a node, which may be down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of accounts in one page of a listing.
+/// Number of accounts per page of a listing.
 const PAGE_SIZE: u32 = 200;
-/// Rows of an export that wait to be sent. A row may hold a message of the largest size.
+/// Maximum number of export rows buffered for sending. Each row may hold a message of the maximum
+/// size.
 const EXPORT_ROWS_MAX: usize = 16;
-/// Time limit for a line to reach the audit log. After it, the command fails.
+/// Timeout for writing a line to the audit log. The command fails if it expires.
 const AUDIT_LOG_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of threads that write the audit log, so that a hanging disk blocks no more.
+/// Maximum number of threads that write the audit log, and thus that a hung disk can block.
 const LOG_WRITERS_MAX: usize = 32;
-/// Time limit for this node to read the placement after a change of the admin token.
+/// Timeout for refreshing this node's placement after the admin token is rotated.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What each node has said of itself; `None` if it is silent.
+/// The status reported by each node, or `None` if it did not respond.
 type NodeStatuses = BTreeMap<NodeId, Option<peer::StatusResponse>>;
 
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
@@ -73,7 +75,7 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// Rejects requests until the node has joined its cluster.
+    /// Creates the service. It rejects requests until the node has joined its cluster.
     #[must_use]
     pub fn new(services: Arc<ServiceHandle>) -> Self {
         Self {
@@ -106,7 +108,7 @@ impl AdminService {
             .map_err(|error| to_status(&client_errors::from_router(&error)))
     }
 
-    /// Proposes and logs a command that only has to be done.
+    /// Proposes an account command that returns no data, and records it in the audit log.
     async fn change_account(
         &self,
         action: Action,
@@ -282,7 +284,7 @@ impl Admin for AdminService {
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
             if let Err(status) = accounts::export(&router, &user, &rows).await {
-                // If the receiver has gone, the error is not needed either.
+                // If the receiver was dropped, the error is not needed either.
                 drop(rows.send(Err(status)).await);
             }
         });
@@ -302,7 +304,7 @@ impl Admin for AdminService {
         tokio::spawn(async move {
             for shard in router.placement().user_shards() {
                 if let Err(status) = accounts::list_shard(&router, shard, &accounts).await {
-                    // If the receiver has gone, the error is not needed either.
+                    // If the receiver was dropped, the error is not needed either.
                     drop(accounts.send(Err(status)).await);
                     return;
                 }
@@ -324,7 +326,7 @@ impl Admin for AdminService {
         request: Request<SetNodeStateRequest>,
     ) -> Result<Response<SetNodeStateResponse>, Status> {
         let request = self.authorize(request).await?;
-        // Other text may be anything, also a phone number.
+        // Log only real node names: other input could be anything, including a phone number.
         let is_node = nodes::resolve_node(&self.router()?.placement(), &request.node).is_ok();
         if is_node && !request.dry_run {
             let description = format!("{} {}", request.node, request.state().as_str_name());
@@ -381,7 +383,8 @@ impl Admin for AdminService {
                 nodes::ensure_all_nodes_up(self.router()?, &placement).await?;
                 level
             }
-            // If there is a higher one, the meta shard names the nodes that are behind.
+            // If any node supports a higher level, the meta shard's error names the nodes that lag
+            // behind.
             _ => placement
                 .feature_levels()
                 .fold(placement.active_level, u32::max),
@@ -409,7 +412,7 @@ impl Admin for AdminService {
         let change = storage::RotateAdminToken { old_hash, token };
         self.change_cluster(command::Command::RotateAdminToken(change))
             .await?;
-        // Without an answer, this node learns of the change within seconds, as all others do.
+        // If the refresh fails, this node picks up the change within seconds, like all other nodes.
         drop(router.refresh_placement(REFRESH_TIMEOUT).await);
         Ok(Response::new(RotateTokenResponse {}))
     }
@@ -437,7 +440,7 @@ impl Admin for AdminService {
             (Some(Part::File(file)), Some(media)) => {
                 backup::stream_file(router, Arc::clone(media), &file).await
             }
-            _ => return Err(invalid_argument("the request names no part")),
+            _ => return Err(invalid_argument("the request does not specify a part")),
         };
         let chunks = chunks
             .map_err(|error| to_status(&error))?
@@ -475,6 +478,6 @@ fn outcome_error(outcome: Option<outcome::Outcome>) -> Status {
 }
 
 fn unexpected_response() -> Status {
-    let message = "a node answered something else than it was asked";
+    let message = "a node sent an unexpected response";
     to_status(&client_errors::permanent(Code::Internal, message))
 }

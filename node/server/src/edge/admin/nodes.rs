@@ -1,4 +1,4 @@
-//! What nodes are used for, as administrators set it.
+//! Node state changes requested by administrators.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ use tonic::Status;
 use super::{NodeStatuses, REQUEST_TIMEOUT, STATUS_TIMEOUT, invalid_argument};
 use crate::edge::to_status;
 
-/// Pause between two attempts to reach a node.
+/// Interval between attempts to reach a node.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Changes what a node is used for, if that is possible now.
+/// Sets a node's state, if that is currently possible.
 pub(super) async fn set_node_state(
     router: &Router,
     request: &SetNodeStateRequest,
@@ -48,7 +48,9 @@ pub(super) async fn set_node_state(
             }
         }
         NodeState::Lost if is_reachable(router, node).await => {
-            return reject("the node answers, so its disk is not lost; remove it without --lost");
+            return reject(
+                "the node is responding, so its disk is not lost; remove it without --lost",
+            );
         }
         _ => {}
     }
@@ -66,9 +68,9 @@ pub(super) async fn set_node_state(
     })
 }
 
-/// Tells what would be lost with the node's disk.
+/// Reports the data that would be lost with the node's disk.
 async fn dry_run(router: &Router, name: &str) -> Result<SetNodeStateResponse, Status> {
-    // The meta shard may have no majority.
+    // The meta shard may have no quorum.
     let refreshed = router.refresh_placement(STATUS_TIMEOUT).await;
     let placement = refreshed.unwrap_or_else(|_| router.placement());
     let node = resolve_node(&placement, name)?;
@@ -83,7 +85,7 @@ async fn dry_run(router: &Router, name: &str) -> Result<SetNodeStateResponse, St
     })
 }
 
-/// Why the replicas of a node that leaves or is lost cannot move now.
+/// Returns the reason why the replicas of a leaving or lost node cannot currently be moved.
 pub(super) fn blocked_reason(
     placement: &Placement,
     survey: &ClusterView,
@@ -99,8 +101,8 @@ pub(super) fn blocked_reason(
     is_departing.then(|| planner::removal_blocker(&survey.planner_input(), node))?
 }
 
-/// What may hold up a node that leaves or is lost, apart from [`obstacle`]: other nodes that do not answer, and files of users that
-/// only this node may have.
+/// Describes what may delay the removal of a leaving or lost node, other than [`blocked_reason`]:
+/// other nodes that are not responding, and user files that only this node may have.
 pub(super) fn wait_reasons(
     placement: &Placement,
     responses: &NodeStatuses,
@@ -118,9 +120,9 @@ pub(super) fn wait_reasons(
         _ if has_replicas || state == Some(NodeState::Lost) => None,
         Some(status) => status
             .has_files
-            .then_some("other nodes fetch its files of users"),
+            .then_some("other nodes are fetching its user files"),
         None => Some(
-            "it does not answer, and may have files of users that no other node has: start it again, or remove it with --lost",
+            "it is not responding and may have user files that no other node has: restart it, or remove it with --lost",
         ),
     };
     let is_unreachable = |other: &NodeId| {
@@ -129,7 +131,7 @@ pub(super) fn wait_reasons(
     };
     let others = placement.nodes().iter();
     let unreachable = others.filter(|(id, _)| is_unreachable(id));
-    let unreachable = unreachable.map(|(_, other)| format!("{} does not answer", other.name));
+    let unreachable = unreachable.map(|(_, other)| format!("{} is not responding", other.name));
     let reasons: Vec<String> = files
         .map(str::to_owned)
         .into_iter()
@@ -138,7 +140,7 @@ pub(super) fn wait_reasons(
     reasons.join("; ")
 }
 
-/// Rejects the end of an upgrade while a node is down: it may need the old binary again.
+/// Rejects finishing an upgrade while a node is down, because it may need the old binary again.
 pub(super) async fn ensure_all_nodes_up(
     router: &Router,
     placement: &Placement,
@@ -146,7 +148,7 @@ pub(super) async fn ensure_all_nodes_up(
     let members = placement.nodes().iter();
     let members = members.filter(|(id, _)| !placement.has_left(**id));
     let probes = members.map(async |(id, node)| {
-        // The link to a node that has just restarted may not be open yet.
+        // The connection to a node that has just restarted may not be open yet.
         let reached = tokio::time::timeout(STATUS_TIMEOUT, async {
             while !router.replicas.is_reachable(*id).await {
                 tokio::time::sleep(PROBE_INTERVAL).await;
@@ -159,8 +161,7 @@ pub(super) async fn ensure_all_nodes_up(
         return Ok(());
     }
     let reason = format!(
-        "the feature level does not rise while a node is down: start {}, or remove a node that \
-         never returns with `roost node remove --lost`",
+        "cannot raise the feature level while a node is down: start {}, or remove a permanently lost node with `roost node remove --lost`",
         down.join(", ")
     );
     Err(to_status(&client_errors::permanent(
@@ -175,7 +176,7 @@ async fn is_reachable(router: &Router, node: NodeId) -> bool {
         || router.replicas.is_reachable(node).await
 }
 
-/// The node with this name or id.
+/// Returns the node with this name or id.
 pub(super) fn resolve_node(placement: &Placement, name: &str) -> Result<NodeId, Status> {
     let nodes = placement.nodes();
     let candidates = nodes
@@ -192,7 +193,7 @@ pub(super) fn resolve_node(placement: &Placement, name: &str) -> Result<NodeId, 
             )))
         }
         _ => Err(invalid_argument(format!(
-            "{} nodes have the name {name}; use the id of one",
+            "{} nodes are named {name}; specify the node id instead",
             candidates.len()
         ))),
     }

@@ -1,4 +1,4 @@
-//! Recovery of shards that have lost their majority for good.
+//! Recovery of shards that have permanently lost their quorum.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -19,23 +19,23 @@ use super::nodes::resolve_node;
 use super::{REQUEST_TIMEOUT, STATUS_TIMEOUT};
 use crate::edge::to_status;
 
-/// Time limit for a node to say what it has of a shard. It asks the other nodes first whether they are there.
+/// Timeout for a node to report its replica of a shard. The node first probes the other nodes.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// Time limit for a node to begin a recovery.
+/// Timeout for a node to start a recovery.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Lets a shard continue with the data of one replica, and records which nodes are lost. A repeated call continues where the last one
-/// stopped.
+/// Recovers a shard from the data of one replica, and records which nodes are lost. Calling it
+/// again resumes an interrupted recovery.
 pub(super) async fn recover(
     router: &Router,
     request: &RecoverShardRequest,
 ) -> Result<RecoverShardResponse, Status> {
     let shard = ShardId(request.shard);
     let reject = |reason: &str| to_status(&client_errors::permanent(Code::Forbidden, reason));
-    // The meta shard may be the one without a majority.
+    // The meta shard may be the one without a quorum.
     let refreshed = router.refresh_placement(STATUS_TIMEOUT).await;
     let placement = refreshed.unwrap_or_else(|_| router.placement());
-    // A recovered meta shard may not know a node that joined late and died.
+    // A recovered meta shard may not know of a node that joined recently and then died.
     let lost = request.lost.iter().map(|name| match NodeId::parse(name) {
         Ok(id) => Ok(id),
         Err(_) => resolve_node(&placement, name),
@@ -50,7 +50,7 @@ pub(super) async fn recover(
     for (node, name) in lost.iter().zip(&request.lost) {
         if responses.contains_key(node) {
             return Err(reject(&format!(
-                "node {name} answers, so it is not lost. If it runs but has lost its store, stop it first"
+                "node {name} is responding, so it is not lost. If it is running but has lost its store, stop it first"
             )));
         }
     }
@@ -71,7 +71,8 @@ pub(super) async fn recover(
         return Ok(response);
     }
     if shard != ShardId::META {
-        // If the lost nodes still run behind a broken network, they hold the majority of the meta shard, and this fails.
+        // If the lost nodes are still running behind a network partition, they hold the meta
+        // shard's quorum, and this fails.
         record_lost(router, &lost).await?;
     }
     let recover_request = RecoverRequest {
@@ -86,7 +87,8 @@ pub(super) async fn recover(
     Ok(response)
 }
 
-/// What each node that answers has of the shard; `None` if that is nothing.
+/// Queries all nodes for their replica of the shard. Maps each node that responds to its report, or
+/// to `None` if it has no replica.
 async fn survey(
     router: &Router,
     placement: &Placement,
@@ -99,7 +101,8 @@ async fn survey(
     join_all(calls).await.into_iter().flatten().collect()
 }
 
-/// The replica that continues: the one on the named node, or else the one whose log ends last.
+/// Chooses the replica to recover from: the one on the named node, or else the one with the most
+/// up-to-date log.
 fn choose_replica(
     placement: &Placement,
     name: &str,
@@ -121,9 +124,9 @@ fn choose_replica(
     requested
         .max_by_key(|(_, replica)| rank(replica))
         .ok_or_else(|| match name {
-            "" => not_found("no node that answers has a replica of the shard"),
+            "" => not_found("no reachable node has a replica of the shard"),
             name => not_found(&format!(
-                "node {name} does not answer, or has no replica of the shard"
+                "node {name} is not responding or has no replica of the shard"
             )),
         })
 }
@@ -134,7 +137,7 @@ fn describe_loss(replica: &RecoverResponse, node: &str) -> String {
     }
     let end = UNIX_EPOCH + Duration::from_millis(replica.newest_ms);
     let end = humantime::format_rfc3339_seconds(end);
-    format!("loses what was accepted after {end}, when the replica on {node} ends")
+    format!("loses what was accepted after {end}, when the log of the replica on {node} ends")
 }
 
 async fn start_recovery(
@@ -149,7 +152,7 @@ async fn start_recovery(
             &reason,
         ))),
         None => {
-            let reason = "the node whose replica is to continue does not answer";
+            let reason = "the node with the chosen replica is not responding";
             Err(to_status(&client_errors::retryable(
                 Code::Unavailable,
                 reason,
@@ -159,7 +162,7 @@ async fn start_recovery(
     }
 }
 
-/// A node's answer, or its error. `None` if the node does not answer.
+/// Returns a node's response or error, or `None` if the node does not respond.
 async fn call_node(
     router: &Router,
     node: NodeId,
@@ -176,7 +179,7 @@ async fn call_node(
     Some(match response.ok()?.response {
         Some(response::Response::Recover(response)) => Ok(response),
         Some(response::Response::Failure(failure)) => Err(failure.message),
-        _ => Err("the node answered something else than it was asked".to_owned()),
+        _ => Err("the node sent an unexpected response".to_owned()),
     })
 }
 

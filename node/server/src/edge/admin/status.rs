@@ -1,4 +1,4 @@
-//! The state of the cluster, put together from the answers of all nodes.
+//! The cluster status, aggregated from the responses of all nodes.
 
 use roost_base::types::{NodeId, ShardId};
 use roost_cluster::context::Placement;
@@ -12,7 +12,7 @@ use roost_state::meta::AUTO_RAISE_DELAY_MS;
 use super::{NodeStatuses, STATUS_TIMEOUT, nodes};
 
 pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
-    // Without a majority of the meta shard, the status shows what this node knows.
+    // If the meta shard has no quorum, fall back to this node's cached placement.
     let refreshed = router.refresh_placement(STATUS_TIMEOUT).await;
     let placement = refreshed.unwrap_or_else(|_| router.placement());
     let calls = placement.nodes().keys().map(|node| async {
@@ -82,7 +82,7 @@ fn leaders(responses: &NodeStatuses) -> impl Iterator<Item = (NodeId, &peer::Rep
 }
 
 fn shard_status(placement: &Placement, shard: ShardId, responses: &NodeStatuses) -> Shard {
-    // After a partition two replicas may claim to lead. The one with the higher term is right.
+    // After a partition, two replicas may claim leadership. The higher term wins.
     let leader = leaders(responses)
         .filter(|(_, replica)| replica.shard == shard.0)
         .max_by_key(|(_, replica)| replica.term);

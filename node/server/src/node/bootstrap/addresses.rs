@@ -1,21 +1,23 @@
-//! The addresses of the other nodes, even after they have changed.
+//! Tracks the addresses of other nodes, even when they change.
 //!
-//! The meta shard records every node's addresses, and a node whose address changed updates its record (`controller`). But
-//! to do that, the node must first be reachable, and all nodes may have moved at the same time. So a node that starts first
-//! introduces itself at all addresses where other nodes may be: the recorded ones and those of `cluster.initial_nodes`. It
-//! does so before it opens any replica. Both sides note each other's address, if both are in this cluster. The node repeats
-//! this until it has heard of every other node.
+//! The meta shard records every node's addresses, and a node whose address changed updates its
+//! record (`controller`). To do that, the node must first be reachable, and all nodes may have
+//! moved at once. So on startup, before opening any replica, a node introduces itself at every
+//! candidate address: the recorded ones and those in `cluster.initial_nodes`. If both sides belong
+//! to this cluster, each records the other's address. The node repeats this until it has been in
+//! contact with every other node.
 //!
-//! An announced address is tried before the recorded one, but does not replace it. A link names the node that it wants,
-//! so an outdated address costs only one failed attempt.
+//! An announced address is tried before the recorded one, but does not replace it. A link names the
+//! node that it expects, so a stale address costs only one failed attempt.
 //!
-//! # Nodes that have missed something
+//! # Nodes with stale state
 //!
-//! A node that was off or cut off may know only nodes that have left since, and rejects the present ones. A founder's host may
-//! start again with an empty disk, and would create a second cluster. So a running node goes on introducing itself at each
-//! address where it reaches no node of its cluster: those of silent nodes, and the founding addresses. A node that was called by
-//! one with a newer state asks that one for it. Such a state only helps to find the cluster: before a node deletes a replica or
-//! changes the members of a shard, it reads the state from the meta shard.
+//! A node that was down or partitioned may know only nodes that have since left, and would reject
+//! the current members. A bootstrap host may restart with an empty disk, and would create a second
+//! cluster. So a running node keeps introducing itself at every address where it reaches no member:
+//! those of unresponsive nodes, and the bootstrap addresses. A node contacted by a peer with a
+//! newer state requests that state from the peer. Such a state is used only for discovery: before a
+//! node deletes a replica or changes a shard's membership, it reads the state from the meta shard.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,16 +32,17 @@ use tokio::sync::watch;
 
 use super::{Bootstrap, round};
 
-/// Time limit for an answer, which takes four round trips with TLS. A node that accepts connections but does not answer delays
-/// this node's start by this time, a dead host by less.
+/// Timeout for a response, which takes four round trips with TLS. A node that accepts connections
+/// but does not respond delays startup by this long; a dead host delays it less.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between introductions to nodes that do not answer.
+/// Interval between introductions to unresponsive nodes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// How many nodes, on average, call a founding address without a node in each round. In a large cluster the nodes take turns.
+/// Average number of nodes that probe a vacant bootstrap address per round. In a large cluster, the
+/// nodes take turns.
 const PROBERS_PER_ROUND: usize = 3;
 
 impl Bootstrap {
-    /// The addresses at which a node may listen for other nodes, the likeliest first.
+    /// Returns the candidate peer addresses of a node, most likely first.
     pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<String> {
         let placement = self.context.placement();
         let recorded = placement.nodes().get(&node);
@@ -53,11 +56,11 @@ impl Bootstrap {
         addresses
     }
 
-    /// Introduces this node at all known addresses, and notes the nodes that answer.
+    /// Introduces this node at all known addresses, and records the nodes that respond.
     ///
     /// # Errors
-    /// When another process runs on a copy of this node's data directory, this node's store is an old copy, or this node has
-    /// left the cluster.
+    /// Fails if another process runs on a copy of this node's data directory, if this node's store
+    /// was rolled back, or if this node has left the cluster.
     pub(crate) async fn announce(&self) -> anyhow::Result<()> {
         self.announce_to(self.all_addresses()).await
     }
@@ -84,11 +87,11 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Introduces this node at the addresses of all nodes that it does not reach, until this node has left the cluster. `lost`
-    /// are the nodes to which no link opens.
+    /// Keeps introducing this node to all nodes that it cannot reach, until it leaves the cluster.
+    /// `unreachable` holds the nodes to which no link can be opened.
     ///
     /// # Errors
-    /// When a node that was silent until now knows that this node's store is an old copy.
+    /// Fails if a previously unresponsive node reveals that this node's store was rolled back.
     pub(crate) async fn discover_peers(
         &self,
         unreachable: watch::Receiver<BTreeSet<NodeId>>,
@@ -102,7 +105,7 @@ impl Bootstrap {
                 Err(error) if error.is::<storage::Error>() => return Err(error),
                 Err(error) => {
                     if REJECTED.record().is_some() {
-                        tracing::warn!(%error, "another node rejects this one");
+                        tracing::warn!(%error, "rejected by a peer");
                     }
                 }
                 Ok(()) => {}
@@ -111,15 +114,15 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// The address that a node of this cluster has announced for other nodes.
+    /// Returns the peer address that a cluster member has announced.
     fn announced_address(&self, node: NodeId) -> Option<String> {
         self.announced_addresses.lock().get(&node).cloned()
     }
 
-    /// Takes over what the other node knows of the cluster, and notes its address, if it belongs to this cluster.
+    /// Adopts the peer's cluster state and records its address, if it belongs to this cluster.
     ///
     /// # Errors
-    /// [`storage::Error::Corrupt`] when the other node knows that this node's store is an old copy.
+    /// [`storage::Error::Corrupt`] if the response shows that this node's store was rolled back.
     fn handle_response(&self, address: &str, response: &Introduction) -> anyhow::Result<()> {
         let cluster = |plan: &Option<Plan>| plan.as_ref().map(|plan| plan.cluster_id.clone());
         if cluster(&response.plan) != cluster(&self.plan.borrow()) {
@@ -137,7 +140,7 @@ impl Bootstrap {
             tracing::warn!(
                 address,
                 reason,
-                "a node of this cluster cannot work with this one"
+                "cluster member has an incompatible version"
             );
         }
         self.context
@@ -147,8 +150,8 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// All known addresses except this node's own. If this node's address changed, the recorded one is included,
-    /// because a copy of this node may answer there.
+    /// Returns all known addresses except this node's own. If this node's address changed, the
+    /// recorded one is included, because a clone of this node may be running there.
     fn all_addresses(&self) -> BTreeSet<String> {
         let placement = self.context.placement();
         let recorded = placement
@@ -160,7 +163,8 @@ impl Bootstrap {
         addresses.filter(|address| address != own_address).collect()
     }
 
-    /// The addresses at which this node reaches no node of its cluster, and the address of a node that knows more than this one.
+    /// Returns the addresses at which this node reaches no cluster member, plus the address of a
+    /// peer with a newer state.
     pub(super) fn addresses_to_probe(&self, unreachable: &BTreeSet<NodeId>) -> BTreeSet<String> {
         let placement = self.context.placement();
         let others = placement.nodes().keys().copied();

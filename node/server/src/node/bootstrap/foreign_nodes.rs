@@ -1,16 +1,16 @@
-//! Tracks nodes of other clusters that answer at this cluster's addresses or call this node.
+//! Tracks nodes of other clusters that respond at this cluster's addresses or contact this node.
 //!
-//! This happens when the old cluster still runs after a restore. Both clusters then accept
-//! messages, and the users of one never get the messages of the other.
+//! This happens when the old cluster is still running after a restore. Both clusters then accept
+//! messages, and the users of one never receive messages sent through the other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a foreign node is reported after the last contact with it.
+/// Time after the last contact during which a foreign node is still reported.
 const CONTACT_TTL: Duration = Duration::from_secs(30);
-/// Number of nodes of other clusters that a warning lists. Further ones are left out.
+/// Maximum number of foreign nodes listed in a warning. Any others are omitted.
 const FOREIGN_NODES_MAX: usize = 16;
 
 /// Recently seen nodes of other clusters, by peer address.
@@ -36,7 +36,7 @@ impl ForeignNodes {
         self.0.insert(address.to_owned(), contact).is_none()
     }
 
-    /// Drops old contacts, and returns a warning about the remaining ones.
+    /// Drops expired contacts and returns a warning about the remaining ones.
     pub(super) fn warning(&mut self) -> Option<String> {
         self.0
             .retain(|_, contact| contact.last_seen.elapsed() < CONTACT_TTL);

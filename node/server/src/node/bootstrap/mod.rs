@@ -1,18 +1,21 @@
-//! Creates a cluster, once, and finds the cluster that a node belongs to.
+//! Bootstraps a cluster exactly once, and discovers the cluster that a node belongs to.
 //!
-//! A node's identity is a random id, made with its data directory. A cluster is created when *every* address of
-//! `cluster.initial_nodes` has answered that its disk has no cluster and that its settings are the same. Then the node
-//! at the first address writes the plan, which holds everything that is decided at creation, and the other nodes copy
-//! it. While one node is silent, all wait, are not ready, and name the silent node.
+//! A node's identity is a random id, generated with its data directory. A cluster is created once
+//! *every* address in `cluster.initial_nodes` has reported that it has no cluster on disk and that
+//! its settings match. The node at the first address then writes the plan, which holds everything
+//! decided at creation, and the other nodes copy it. While any node is unresponsive, all nodes
+//! wait, stay unready and report which node they are waiting for.
 //!
-//! A node that already knows a cluster is never ignored, so no second cluster can be created while any founding disk
-//! survives. If none does, or other nodes have replaced all founders, the nodes of that cluster still introduce themselves at
-//! the founding addresses ([`addresses`]). So empty founders listen for a while first, and a founder that such a node has
-//! called joins its cluster.
+//! A node that already knows a cluster is never ignored, so no second cluster can be created while
+//! the disk of any bootstrap node survives. If none survives, or all bootstrap nodes have been
+//! replaced, the nodes of that cluster still introduce themselves at the bootstrap addresses
+//! ([`addresses`]). Empty bootstrap nodes therefore listen for a while first, and join the cluster
+//! of any such node that contacts them.
 //!
-//! A node that its cluster does not know joins it: its address is not in `cluster.initial_nodes`, or its disk was wiped. The
-//! node that it introduces itself to asks the meta shard to admit it (`controller/join_requests.rs`). A node that lost only its
-//! store (see `rebuild`) asks for its old cluster again, and never creates one.
+//! A node that the cluster does not know joins it. This happens if its address is not in
+//! `cluster.initial_nodes` or its disk was wiped. The node that receives its introduction requests
+//! admission from the meta shard (`controller/join_requests.rs`). A node that lost only its store
+//! (see `rebuild`) rejoins its old cluster and never creates one.
 
 mod addresses;
 mod foreign_nodes;
@@ -47,38 +50,40 @@ use tokio::time::Instant;
 
 use super::{admin_token, identity, local_replicas};
 
-/// Interval between two rounds of introductions.
+/// Interval between rounds of introductions.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// How long one address may take to answer.
+/// Timeout for the response from one address.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long empty founders listen for the nodes of an existing cluster before they create one. Those nodes call within a few
-/// seconds, see [`addresses`]. Not needed on loopback, where `roost dev` runs all nodes.
+/// Time that empty bootstrap nodes listen for an existing cluster before creating one. Its nodes
+/// make contact within a few seconds; see [`addresses`]. Skipped on loopback, where `roost dev`
+/// runs all nodes.
 const DISCOVERY_WINDOW: Duration = Duration::from_secs(5);
-/// Number of rounds between two log lines about the wait.
+/// Number of rounds between log lines while waiting.
 const ROUNDS_PER_LOG_LINE: u32 = 25;
 
-/// The cluster data on this node's disk, and the introductions that this node gives.
+/// This node's on-disk cluster metadata and its side of the introduction protocol.
 pub(crate) struct Bootstrap {
     pub(crate) context: Arc<NodeContext>,
-    /// This node's settings for TLS with other nodes.
+    /// TLS configuration for peer connections.
     pub(crate) trust: ClusterTls,
-    /// The identity from the file beside the store, if the node has belonged to a cluster.
+    /// Contents of the identity file, if the node has ever belonged to a cluster.
     identity_file: Option<IdentityFile>,
     plan: watch::Sender<Option<Plan>>,
     admin_token: Mutex<Option<AdminToken>>,
-    /// The addresses that other nodes of this cluster have announced since this process started; at most one per node.
+    /// Addresses announced by other cluster members since this process started, at most one per
+    /// node.
     announced_addresses: Mutex<BTreeMap<NodeId, String>>,
-    /// The address of the last node that introduced itself and knows a newer state of the cluster than this one, which may belong
-    /// to no cluster yet.
+    /// Address of the last node that introduced itself with a newer cluster state than this node's.
+    /// This node may not belong to a cluster yet.
     newer_peer: Mutex<Option<String>>,
     foreign: Mutex<ForeignNodes>,
 }
 
 impl Bootstrap {
-    /// Reads the cluster's data from the disk. `kept` is the node's identity from the file beside the store.
+    /// Loads the cluster metadata from disk. `identity_file` is the contents of the identity file.
     ///
     /// # Errors
-    /// A disk that cannot be read or written, or whose format is unknown.
+    /// Fails if the disk cannot be read or written, or if its format is unknown.
     pub(crate) fn load(
         context: Arc<NodeContext>,
         identity_file: Option<IdentityFile>,
@@ -91,8 +96,7 @@ impl Bootstrap {
                 .is_some_and(|plan| plan.cluster_id != identity_file.cluster_id);
             if identity_file.node != context.node_id.to_string() || other_cluster {
                 bail!(
-                    "the file identity in {} is of node {} of cluster {}, but the store beside it is not; put \
-                     the matching file and store together",
+                    "the identity file in {} belongs to node {} of cluster {}, but the store next to it does not; use a matching identity file and store",
                     data_dir.display(),
                     identity_file.node,
                     identity_file.cluster_id
@@ -102,7 +106,7 @@ impl Bootstrap {
         let path = admin_token::path(data_dir);
         let admin_token = match plan {
             Some(_) => {
-                Some(AdminToken::read(&path).context("the admin token of this node's cluster")?)
+                Some(AdminToken::read(&path).context("failed to read the cluster's admin token")?)
             }
             None => None,
         };
@@ -119,7 +123,7 @@ impl Bootstrap {
             }
             None => identity_file,
         };
-        // The sync counts that the other nodes had at their last start, as last received from the meta shard.
+        // Record each node's sync count at its last start, as last received from the meta shard.
         for (id, node) in context.placement().nodes() {
             if let Some(sync_count) = node.sync_count {
                 context.sync_counts.record(*id, sync_count);
@@ -137,7 +141,8 @@ impl Bootstrap {
         }))
     }
 
-    /// The id of the cluster that this node belongs to; empty if there is none. It is known even while the node has no plan.
+    /// Returns the id of this node's cluster, or an empty string if there is none. The id is known
+    /// even while the node has no plan.
     fn cluster_id(&self) -> String {
         let plan = self.plan.borrow();
         let from_plan = plan.as_ref().map(|plan| &plan.cluster_id);
@@ -148,8 +153,8 @@ impl Bootstrap {
         id.cloned().unwrap_or_default()
     }
 
-    /// Whether a node belongs to the cluster, by the newest state that this node knows. That is the founding plan until the
-    /// meta shard has another one.
+    /// Whether `node` is a cluster member according to the latest known state, which is the
+    /// bootstrap plan until the meta shard provides a newer one.
     fn is_member(&self, node: NodeId) -> bool {
         let placement = self.context.placement();
         placement.nodes().contains_key(&node) && !placement.has_left(node)
@@ -157,7 +162,7 @@ impl Bootstrap {
 
     fn check_sync_count(&self, id: NodeId, requester: &NodeRecord) -> Option<SyncCount> {
         if let Err(reason) = self.context.sync_counts.check(id, requester.sync_count?) {
-            tracing::error!(node = %id, reason, "a node is rejected");
+            tracing::error!(node = %id, reason, "peer rejected");
         }
         Some(self.context.sync_counts.last_known(id))
     }
@@ -166,7 +171,7 @@ impl Bootstrap {
         let plan = self.plan.borrow().clone()?;
         let state = load_cluster_state(&self.context, &plan);
         let state =
-            state.inspect_err(|error| tracing::error!(%error, "cannot read the cluster's state"));
+            state.inspect_err(|error| tracing::error!(%error, "failed to read the cluster state"));
         state.ok()
     }
 
@@ -191,7 +196,7 @@ impl Bootstrap {
         }
     }
 
-    /// Updates the warning about other clusters in `roost status`, and returns it.
+    /// Updates and returns the warning about other clusters that `roost status` shows.
     fn report_foreign(&self) -> Option<String> {
         let warning = self.foreign.lock().warning();
         self.context
@@ -200,10 +205,10 @@ impl Bootstrap {
         warning
     }
 
-    /// Waits until this node belongs to a cluster. Returns the plan that the cluster was created with.
+    /// Waits until this node belongs to a cluster, and returns the cluster's bootstrap plan.
     ///
     /// # Errors
-    /// Settings that can never match, a copied data directory, data of another cluster.
+    /// Fails on irreconcilable settings, a copied data directory, or data from another cluster.
     pub(crate) async fn wait_for_cluster(&self) -> anyhow::Result<Plan> {
         let (mut rounds, started) = (0u32, Instant::now());
         loop {
@@ -228,7 +233,7 @@ impl Bootstrap {
                         cluster,
                         token,
                     } = *joined;
-                    tracing::info!(cluster = plan.cluster_id, "the node joins its cluster");
+                    tracing::info!(cluster = plan.cluster_id, "joining the cluster");
                     self.adopt(plan, Some(cluster), token)?;
                 }
                 Decision::Create(nodes) => {
@@ -237,7 +242,7 @@ impl Bootstrap {
                     tracing::info!(
                         cluster = plan.cluster_id,
                         nodes = plan.nodes.len(),
-                        "the node creates the cluster"
+                        "creating the cluster"
                     );
                     self.adopt(plan, None, token)?;
                 }
@@ -253,17 +258,17 @@ impl Bootstrap {
         }
     }
 
-    /// Why no cluster may be created yet, although all founders are empty.
+    /// Returns the reason, if any, not to create a cluster yet even though all bootstrap nodes are
+    /// empty.
     fn reason_to_defer_creation(&self, elapsed: Duration) -> Option<String> {
         if let Some(newer_peer) = &*self.newer_peer.lock() {
             return Some(format!(
-                "the node at {newer_peer} belongs to a cluster and looks for this one, so no other cluster is created; this node joins \
-                 that cluster when the other one answers"
+                "not creating a cluster, because the node at {newer_peer} already belongs to one and has contacted this node; joining that cluster as soon as it responds"
             ));
         }
         let is_local = self.context.config.listen.peer.ip().is_loopback();
         (!is_local && elapsed < DISCOVERY_WINDOW)
-            .then(|| "the node listens whether a cluster knows it already".to_owned())
+            .then(|| "the node listens for an existing cluster before creating one".to_owned())
     }
 
     fn introduction(&self) -> Introduction {
@@ -283,14 +288,14 @@ impl Bootstrap {
         }
     }
 
-    /// The addresses of `cluster.initial_nodes`, sorted.
+    /// Returns the addresses in `cluster.initial_nodes`, sorted.
     fn initial_nodes(&self) -> Vec<String> {
         let mut addresses = self.context.config.bootstrap_nodes();
         addresses.sort();
         addresses
     }
 
-    /// Introduces this node at each address. An answer may take as long as `limit`.
+    /// Introduces this node at each address, waiting up to `timeout` for each response.
     async fn send_introductions(
         &self,
         addresses: impl IntoIterator<Item = String>,
@@ -304,8 +309,8 @@ impl Bootstrap {
         futures::future::join_all(requests).await
     }
 
-    /// Draws the admin token of a new cluster. If a crash came after the token was written and before the plan was, the
-    /// file holds a token that no cluster uses yet, and that token is taken.
+    /// Generates the admin token for a new cluster. After a crash between writing the token and
+    /// writing the plan, the file holds a token that no cluster uses yet, so that token is reused.
     fn load_or_generate_admin_token(&self) -> anyhow::Result<AdminToken> {
         let path = admin_token::path(&self.context.config.data_dir);
         if path.exists() {
@@ -328,9 +333,9 @@ impl Bootstrap {
         Ok(Plan { secret, ..plan })
     }
 
-    /// Makes the plan and this node's founding replicas durable before any other node hears of them. A node that
-    /// belonged to a cluster before has lost its founding replicas, and opens none. `cluster` is the state of a cluster that
-    /// exists already.
+    /// Makes the plan and this node's initial replicas durable before any other node learns of
+    /// them. A node that previously belonged to a cluster has lost its initial replicas and opens
+    /// none. `cluster` is the current state if the cluster already exists.
     pub(super) fn adopt(
         &self,
         plan: Plan,
@@ -342,9 +347,10 @@ impl Bootstrap {
         if !path.exists() {
             token.write_new(&path)?;
         } else if self.identity_file.is_none() && AdminToken::read(&path)?.hash() != token.hash() {
-            // A node that has lost only its store may have missed a change of the token, and learns of it later.
+            // A node that lost only its store may have missed a token rotation, and catches up
+            // later.
             bail!(
-                "{} is of another cluster; remove it if that cluster no longer exists",
+                "{} holds the token of another cluster; remove it if that cluster no longer exists",
                 path.display()
             );
         }
@@ -383,7 +389,8 @@ impl Bootstrap {
     }
 }
 
-/// Takes over the newest state of the cluster that is on this node's disk, if this program and its settings fit it.
+/// Publishes the latest cluster state on disk, provided that this binary and its settings are
+/// compatible with it.
 fn load_placement(context: &NodeContext, plan: &Plan) -> anyhow::Result<()> {
     let placement = Placement::from_state(&load_cluster_state(context, plan)?)?;
     let result = context.check_level(placement.active_level);
@@ -396,7 +403,7 @@ fn load_placement(context: &NodeContext, plan: &Plan) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The newest state of the cluster that is on this node's disk; at first, that of the founding plan.
+/// Returns the latest cluster state on disk, which is initially derived from the bootstrap plan.
 fn load_cluster_state(context: &NodeContext, plan: &Plan) -> Result<ClusterState, storage::Error> {
     let cached: Option<ClusterState> = value::get(&*context.store, &Key::ClusterCache)?;
     Ok(cached.unwrap_or_else(|| placement::initial_state(plan)))
@@ -406,7 +413,7 @@ impl AdmissionPolicy for Bootstrap {
     fn admit(&self, cluster_id: &str, node: NodeId) -> Result<(), String> {
         let plan = self.plan.borrow();
         let Some(plan) = &*plan else {
-            return Err("this node belongs to no cluster yet".to_owned());
+            return Err("this node does not belong to a cluster yet".to_owned());
         };
         if plan.cluster_id != cluster_id {
             return Err(format!(
@@ -415,12 +422,12 @@ impl AdmissionPolicy for Bootstrap {
             ));
         }
         if self.context.placement().has_left(node) {
-            return Err("that node has left the cluster and is never admitted again".to_owned());
+            return Err("that node has left the cluster and cannot rejoin".to_owned());
         }
         if self.is_member(node) {
             Ok(())
         } else {
-            Err("the cluster does not know that node".to_owned())
+            Err("that node is not a member of the cluster".to_owned())
         }
     }
 
@@ -439,7 +446,7 @@ impl AdmissionPolicy for Bootstrap {
         Ok(())
     }
 
-    /// Only a node of the cluster gets the admin token.
+    /// Only cluster members receive the admin token.
     fn introduce(&self, node: NodeId, requester: Introduction) -> Introduction {
         let requester_settings = round::fixed_settings(&requester);
         let mut introduction = self.introduction();
@@ -464,7 +471,8 @@ impl AdmissionPolicy for Bootstrap {
         } else if self.context.placement().has_left(node) {
             introduction.has_left = true;
         } else if introduction.plan.is_some() && requester.cluster_id.is_empty() {
-            // A node with other settings ends when it reads the plan, and must not become a member.
+            // A node with different settings exits when it reads the plan, so it must not become a
+            // member.
             let placement = self.context.placement();
             if requester_settings
                 .check_immutable(placement.shards, placement.replication_factor)

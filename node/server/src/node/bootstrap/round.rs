@@ -1,4 +1,4 @@
-//! Decides what follows from the answers of one round of introductions. Pure functions.
+//! Pure functions that decide what to do after one round of introductions.
 
 use std::collections::BTreeSet;
 
@@ -13,26 +13,27 @@ use roost_proto::storage::{ClusterState, NodeRecord, Plan};
 pub(super) enum Decision {
     /// Join a cluster that knows this node.
     Join(Box<JoinInfo>),
-    /// Create the cluster: all nodes are empty and have the same settings, and this node is the first.
+    /// Create the cluster: all nodes are empty, their settings match, and this node is the first.
     Create(Vec<NodeRecord>),
-    /// Wait, for this reason.
+    /// Wait, for the given reason.
     Wait(String),
 }
 
-/// What a node of the cluster tells a new one.
+/// The data that a cluster member sends to a joining node.
 pub(super) struct JoinInfo {
-    /// The plan that the cluster was created with.
+    /// The cluster's bootstrap plan.
     pub(super) plan: Plan,
-    /// Its state now.
+    /// The current cluster state.
     pub(super) cluster: ClusterState,
     pub(super) token: AdminToken,
 }
 
-/// Decides by the answers to `mine`, in the order of their addresses. They are from the founding nodes, and from a node that
-/// has called this one.
+/// Decides based on the responses to `local`, which are ordered by address. They come from the
+/// bootstrap nodes and from any node that has contacted this one.
 ///
 /// # Errors
-/// Settings that can never match, a copied data directory, or another cluster than the one that this node belonged to.
+/// Fails on irreconcilable settings, a copied data directory, or a cluster other than the one that
+/// this node belonged to.
 pub(super) fn decide(
     local: &Introduction,
     responses: Vec<(String, Result<Introduction, ConnectError>)>,
@@ -48,7 +49,7 @@ pub(super) fn decide(
         }
     }
     let members = successful().filter(|(_, response)| response.plan.is_some());
-    // A node that does not know this one yet may answer beside one that does.
+    // Prefer a member that already knows this node over one that does not yet.
     if let Some((address, response)) =
         members.max_by_key(|(_, response)| response.cluster.is_some())
     {
@@ -61,22 +62,19 @@ pub(super) fn decide(
         .find(|(_, response)| is_token_mismatch(response))
     {
         return wait(format!(
-            "the node at {address} has another token in cluster.tokens"
+            "the node at {address} uses another token in cluster.tokens"
         ));
     }
     if !local.cluster_id.is_empty() {
         return wait(format!(
-            "rebuilding: no node of cluster.initial_nodes that knows cluster {} answers. Start the other nodes. If \
-             there is none, or all of them say this, no store is left in use: delete nothing, the stores set aside are kept, and see \"All \
-             nodes are damaged\" in docs/RUNBOOK.md",
+            "rebuilding: no node in cluster.initial_nodes that knows cluster {} is responding. Start the other nodes. If there are none, or they all report this, no usable store is left: delete nothing (the quarantined stores are kept) and see \"All nodes are corrupt\" in docs/RUNBOOK.md",
             local.cluster_id
         ));
     }
     let own_address = local.node.as_ref().map(|node| &node.peer_address);
     if !own_address.is_some_and(|own_address| local.initial_nodes.contains(own_address)) {
         return wait(
-            "this node's address is not in cluster.initial_nodes, so it joins the cluster of those nodes; none of them \
-             belongs to a cluster and answers",
+            "this node's address is not in cluster.initial_nodes, so it must join the cluster of those nodes, but no member of a cluster is responding there",
         );
     }
     let mut initial_nodes = responses;
@@ -98,15 +96,15 @@ fn wait(reason: impl Into<String>) -> anyhow::Result<Decision> {
     Ok(Decision::Wait(reason.into()))
 }
 
-/// A cluster exists, and the node at `address` belongs to it.
+/// Decides whether to join the existing cluster of the node at `address`.
 fn join(local: &Introduction, address: &str, response: &Introduction) -> anyhow::Result<Decision> {
     let Some(plan) = response.plan.clone() else {
-        bail!("the node at {address} belongs to no cluster");
+        bail!("the node at {address} does not belong to a cluster");
     };
     let peer_cluster_id = &plan.cluster_id;
     if !local.cluster_id.is_empty() && local.cluster_id != *peer_cluster_id {
         bail!(
-            "the node at {address} belongs to cluster {peer_cluster_id}, and this one to {}",
+            "the node at {address} belongs to cluster {peer_cluster_id}, but this node belongs to {}",
             local.cluster_id
         );
     }
@@ -119,36 +117,35 @@ fn join(local: &Introduction, address: &str, response: &Introduction) -> anyhow:
             plan,
         }))),
         None => wait(format!(
-            "the node joins cluster {peer_cluster_id}: {}",
+            "joining cluster {peer_cluster_id}: {}",
             response.waits_for
         )),
     }
 }
 
 /// # Errors
-/// This node has left the cluster of the node that gave this answer.
+/// Fails if this node has left the responder's cluster.
 pub(super) fn check_not_removed(response: &Introduction) -> anyhow::Result<()> {
     anyhow::ensure!(
         !response.has_left,
-        "this node has left its cluster, or its disk counts as lost, so the cluster never admits it again; delete its data \
-         directory to let it join as a new node"
+        "this node has left its cluster or its disk was declared lost, so it cannot rejoin; delete its data directory to join as a new node"
     );
     Ok(())
 }
 
-/// Checks that a cluster can be created with the node that gave this answer.
+/// Checks that a cluster can be created together with the responder.
 ///
 /// # Errors
-/// What is in the way, as the rest of a sentence about that node.
+/// Returns the obstacle, phrased to follow "the node at ADDRESS".
 fn check_bootstrap_node(
     local: &Introduction,
     response: Option<&Introduction>,
 ) -> Result<(), String> {
-    let response = response.ok_or("does not answer")?;
-    // The data directory of that node may be all that is left of its cluster.
+    let response = response.ok_or("is not responding")?;
+    // That node's data directory may be all that remains of its cluster.
     if !response.cluster_id.is_empty() {
         return Err(format!(
-            "belongs to cluster {} and has lost its store; no new cluster is created with it",
+            "belongs to cluster {} and has lost its store, so it cannot be part of a new cluster",
             response.cluster_id
         ));
     }
@@ -162,13 +159,13 @@ fn check_bootstrap_node(
         Ok(())
     } else {
         Err(
-            "has other settings in [cluster]: shards, replication_factor and initial_nodes must be the same on all"
+            "has different [cluster] settings: shards, replication_factor and initial_nodes must match on all nodes"
                 .to_owned(),
         )
     }
 }
 
-/// The settings of a node that are fixed when a cluster is created.
+/// Returns the node's settings that are fixed at cluster creation.
 pub(super) fn fixed_settings(node: &Introduction) -> config::Cluster {
     config::Cluster {
         shards: node.shards,
@@ -177,7 +174,7 @@ pub(super) fn fixed_settings(node: &Introduction) -> config::Cluster {
     }
 }
 
-/// All nodes can create the cluster. The first one does.
+/// Decides which node creates the cluster once all are ready: the first one.
 fn create(
     local: &Introduction,
     nodes: impl Iterator<Item = NodeRecord>,
@@ -185,12 +182,15 @@ fn create(
     let nodes: Vec<NodeRecord> = nodes.collect();
     let distinct: BTreeSet<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
     if distinct.len() < nodes.len() {
-        return wait("two addresses in cluster.initial_nodes lead to the same node");
+        return wait("two addresses in cluster.initial_nodes point to the same node");
     }
     match nodes.first() {
         Some(first) if first.id == node_id(local) => Ok(Decision::Create(nodes)),
-        Some(first) => wait(format!("node {} creates the cluster", first.name)),
-        None => bail!("cluster.initial_nodes names no node"),
+        Some(first) => wait(format!(
+            "waiting for node {} to create the cluster",
+            first.name
+        )),
+        None => bail!("cluster.initial_nodes is empty"),
     }
 }
 
@@ -200,7 +200,8 @@ fn node_id(introduction: &Introduction) -> &str {
 }
 
 /// # Errors
-/// A copied data directory: the answer has this node's id, but is from another process.
+/// Fails if the data directory was copied: the response has this node's id but comes from another
+/// process.
 pub(super) fn check_not_cloned(
     local: &Introduction,
     address: &str,
@@ -214,10 +215,10 @@ pub(super) fn check_not_cloned(
     Ok(())
 }
 
-/// Checks that this node and another one support a common feature level.
+/// Checks that this node and a peer support a common feature level.
 ///
 /// # Errors
-/// The reason why they do not.
+/// Describes the mismatch.
 pub(super) fn check_versions(other: &Introduction) -> Result<(), String> {
     let node = other.node.clone().unwrap_or_default();
     versions::check_levels(node.feature_level_min, node.feature_level)

@@ -12,7 +12,7 @@ use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A node that answers introductions, and has an empty disk at first.
+/// A node that responds to introductions and starts with an empty disk.
 struct Node {
     bootstrap: Arc<Bootstrap>,
     address: String,
@@ -63,7 +63,7 @@ fn open(config: &Config) -> Arc<Bootstrap> {
     node::open(config, "test", store, identity_file, None).unwrap()
 }
 
-/// A state of the cluster with these nodes.
+/// Returns a cluster state with the given members.
 fn state(plan: &Plan, epoch: u64, nodes: &[&Node]) -> ClusterState {
     let member = |node: &&Node| Member {
         record: Some(node.record()),
@@ -76,7 +76,7 @@ fn state(plan: &Plan, epoch: u64, nodes: &[&Node]) -> ClusterState {
     }
 }
 
-/// Nodes of a cluster that lives may call only a moment after the founders' start.
+/// The nodes of a live cluster may not make contact until shortly after the bootstrap nodes start.
 #[tokio::test]
 async fn bootstrap_nodes_listen_for_existing_cluster_before_creating_one() {
     let dir = tempfile::tempdir().unwrap();
@@ -90,8 +90,8 @@ async fn bootstrap_nodes_listen_for_existing_cluster_before_creating_one() {
     assert_eq!(bootstrap.reason_to_defer_creation(DISCOVERY_WINDOW), None);
 }
 
-/// New nodes had replaced all founders. The founders' hosts started again with empty disks and their old settings, and created
-/// a second cluster with the same token.
+/// Regression test: after all bootstrap nodes had been replaced, their hosts restarted with empty
+/// disks and the old settings, and created a second cluster with the same token.
 #[tokio::test]
 async fn empty_bootstrap_node_joins_cluster_that_contacts_it() {
     let (current, empty) = (Node::start(), Node::start());
@@ -113,7 +113,8 @@ async fn empty_bootstrap_node_joins_cluster_that_contacts_it() {
     assert_eq!(joined.unwrap().cluster_id, plan.cluster_id);
 }
 
-/// A node was off while all nodes that it knew were replaced. It rejected the present ones, and never found its cluster again.
+/// Regression test: a node was down while every node that it knew was replaced. It rejected the new
+/// members and never found its cluster again.
 #[tokio::test]
 async fn stale_node_discovers_current_members() {
     let (stale, former, current) = (Node::start(), Node::start(), Node::start());
@@ -146,7 +147,7 @@ async fn stale_node_discovers_current_members() {
     assert_eq!(context.placement().epoch, 7);
 }
 
-/// Goal: after a restore, an old cluster that still runs is reported, whichever side calls.
+/// An old cluster that is still running after a restore is reported, whichever side makes contact.
 #[tokio::test]
 async fn nodes_of_different_clusters_warn_about_each_other() {
     let (restored, old, empty) = (Node::start(), Node::start(), Node::start());

@@ -1,15 +1,16 @@
-//! Moves of replicas: replacements of failed and lost ones, and moves to other nodes.
+//! Replica moves: replacing failed or lost replicas, and relocating replicas to other nodes.
 //!
-//! The meta shard orders a move and assigns the new replica's id, for one node and one store. That node opens the new
-//! replica empty. The shard's leader adds it, removes the old one when the new one has caught up, and reports the end.
-//! Then the node of the old replica deletes its data. Every step is resumed after a restart: the rows of the nodes and
-//! of the meta shard show what remains to be done.
+//! The meta shard starts a move and assigns the new replica's id, which is tied to one node and one
+//! store. That node opens the new replica empty. The shard's leader adds it, removes the old
+//! replica once the new one has caught up, and reports completion. The old replica's node then
+//! deletes its data. Every step resumes after a restart, because the rows on the nodes and in the
+//! meta shard show what remains to be done.
 //!
-//! A node deletes a replica, and a leader changes the members of its shard, only after a confirmed read of the meta
-//! shard. So a replica whose data was deleted never becomes a member again.
+//! A node deletes a replica, and a leader changes its shard's membership, only after a confirmed
+//! read of the meta shard. A replica whose data was deleted therefore never becomes a member again.
 //!
-//! The leader makes one change at a time, and looks again before each. While it waits for a replica that may be dead, it does
-//! what does not need that one.
+//! The leader makes one change at a time and rechecks before each. While waiting for a replica that
+//! may be dead, it makes the changes that do not depend on that replica.
 
 #[cfg(test)]
 mod model;
@@ -31,24 +32,25 @@ use roost_proto::storage::{
 
 use super::local_replicas;
 
-/// Time limit for the meta shard's answer in one round.
+/// Timeout for the meta shard's response in one round.
 const META_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a leader waits for a replica to catch up before it looks at the placement again.
+/// Time that a leader waits for a replica to catch up before rechecking the placement.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A copy without a vote that has been silent for this long gives its place to a new copy that has caught up. A restart takes less
-/// time.
+/// A learner that has been silent for this long is replaced by a new replica that has caught up. A
+/// restart takes less time.
 const SILENT_LEARNER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Pause after a failed hand-over of a shard's leadership. Each attempt delays the shard's proposals.
+/// Delay after a failed leader transfer. Each attempt stalls the shard's proposals.
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Carries out this node's part of all moves.
+/// Executes this node's part of all moves.
 pub(crate) struct Moves {
     router: Arc<Router>,
-    /// Shards whose members this node is changing.
+    /// Shards whose membership this node is changing.
     reconfiguring: Arc<Mutex<BTreeSet<ShardId>>>,
 }
 
-/// The meta shard did not answer. The round ends, because every further request would wait for it again.
+/// The meta shard did not respond. The round ends, because every further request would also wait
+/// for it.
 pub(crate) struct MetaUnavailable;
 
 impl Moves {
@@ -59,7 +61,7 @@ impl Moves {
         }
     }
 
-    /// The number of this node's store. Only replicas that were ordered for this store are opened.
+    /// Returns the id of this node's store. Only replicas assigned to this store are opened.
     fn store_id(&self) -> u64 {
         self.router.context.sync_counts.at_open().store
     }
@@ -74,7 +76,7 @@ impl Moves {
         if cached.epoch == 0 || !rows.iter().any(|row| is_moved(&cached, row)) {
             return Ok(());
         }
-        // After a crash, the placement on this disk may be older than a replica here.
+        // After a crash, the placement on disk may be older than a local replica.
         let Ok(placement) = self.router.refresh_placement(META_TIMEOUT).await else {
             return Ok(());
         };
@@ -85,20 +87,20 @@ impl Moves {
                 self.router.replicas.close(shard).await;
             }
             local_replicas::retire(&*self.router.context.store, row)?;
-            tracing::info!(%shard, replica = row.replica, "the data of a replica that was replaced or moved away is deleted");
+            tracing::info!(%shard, replica = row.replica, "deleted the data of a replaced or moved replica");
         }
         Ok(())
     }
 
-    /// Asks for the replacement of a replica that is out of service, unless the shard has a move already.
+    /// Requests the replacement of an out-of-service replica, unless the shard already has a move.
     pub(crate) async fn request_replacement(
         &self,
         local: &LocalReplica,
     ) -> Result<(), MetaUnavailable> {
         let shard = ShardId(local.shard);
         let placement = self.router.placement();
-        // The replacement is under way, or must wait for the end of another move. If the new replica of a move has failed,
-        // the move continues with another one.
+        // The replacement is in progress, or must wait for another move to finish. If a move's new
+        // replica has failed, the move continues with another one.
         let must_wait = placement
             .move_of(shard)
             .is_some_and(|existing| existing.to != local.replica || existing.cancelled);
@@ -116,21 +118,22 @@ impl Moves {
         let response = self.router.propose(ShardId::META, command, META_TIMEOUT);
         match response.await.map(|outcome| outcome.outcome) {
             Ok(Some(outcome::Outcome::Move(started))) => {
-                tracing::info!(%shard, old = local.replica, new = started.to, "a replica will be replaced");
+                tracing::info!(%shard, old = local.replica, new = started.to, "replica replacement scheduled");
             }
-            // The next round asks again.
+            // The next round retries.
             Ok(other) => {
-                tracing::warn!(%shard, ?other, "the meta shard rejects to replace a replica")
+                tracing::warn!(%shard, ?other, "the meta shard rejected a replica replacement")
             }
             Err(error) => {
-                tracing::warn!(%shard, %error, "cannot ask the meta shard to replace a replica");
+                tracing::warn!(%shard, %error, "failed to request a replica replacement from the meta shard");
                 return Err(MetaUnavailable);
             }
         }
         Ok(())
     }
 
-    /// The row of a new replica, if the meta shard has ordered it for this store and it is not known here yet.
+    /// Returns the row for a move's new replica, if it is assigned to this store and does not exist
+    /// here yet.
     pub(crate) fn incoming_replica(
         &self,
         replica_move: &Move,
@@ -149,8 +152,8 @@ impl Moves {
             .then(|| local_replicas::active(replica_move.shard, replica_move.to))
     }
 
-    /// Brings the members of a shard in line with the placement, if this replica leads it. This runs in its own task, at most one
-    /// for each shard, because each change waits for a majority.
+    /// Reconciles a shard's membership with the placement, if this replica is the leader. Runs in a
+    /// separate task, at most one per shard, because each change waits for a majority.
     pub(crate) fn reconcile_membership(&self, replica: &Arc<Replica>) {
         let (shard, placement) = (replica.shard(), self.router.placement());
         let is_settled = || {
@@ -174,12 +177,12 @@ impl Moves {
     }
 }
 
-/// What a shard's leader has to bring about.
+/// The membership that a shard's leader must establish.
 struct MembershipTarget {
     copies: DesiredReplicas,
-    /// The shard's move.
+    /// The shard's move, if any.
     active_move: Option<Move>,
-    /// The move's new replica is not among the copies, because the move is withdrawn.
+    /// Whether the move is cancelled, so that `copies` excludes its new replica.
     is_cancelled: bool,
 }
 
@@ -196,8 +199,9 @@ impl MembershipTarget {
         }
     }
 
-    /// The move that adds a copy, if it waits only for this replica, which has been silent for long. The new copy then takes the
-    /// place of the silent one, which has no vote and lacks what the new one has.
+    /// Returns the move if it adds a replica and is blocked only by `lagging`, which has been
+    /// silent for too long. The new replica then replaces the silent one, which is a learner and is
+    /// further behind.
     fn move_blocked_by(&self, lagging: ReplicaId, group: &RaftGroup) -> Option<&Move> {
         let replica_move = self.active_move.as_ref()?;
         let is_old = self.copies.incoming.is_some_and(|new| new != lagging);
@@ -206,10 +210,11 @@ impl MembershipTarget {
     }
 }
 
-/// Makes the next change of the members of a shard that this replica leads. Returns whether another one may follow at once.
+/// Makes the next membership change in a shard that this replica leads. Returns whether another
+/// change may follow immediately.
 async fn advance(router: &Router, replica: &Replica) -> bool {
     let (shard, group) = (replica.shard(), replica.group());
-    // The placement that this node knows is good enough to wait.
+    // The cached placement is good enough for deciding to wait.
     let placement = router.placement();
     let cached = MembershipTarget::new(shard, &placement, group);
     if let MembershipStep::AwaitCatchUp(lagging) = group.next_step(&cached.copies)
@@ -227,7 +232,7 @@ async fn advance(router: &Router, replica: &Replica) -> bool {
         return false;
     }
     if placement.must_report_replicas(shard, replica.id()) {
-        // Errors are ignored: the next round tries again.
+        // Ignore errors, since the next round retries.
         let _ = router
             .report_replicas(shard, &members(&placement, replica))
             .await;
@@ -255,15 +260,16 @@ async fn advance(router: &Router, replica: &Replica) -> bool {
         step => {
             let changed = group.apply_step(step).await;
             let changed = changed.inspect_err(
-                |error| tracing::warn!(%shard, %error, "the members of a shard cannot be changed yet"),
+                |error| tracing::warn!(%shard, %error, "cannot change the shard's membership yet"),
             );
             changed.is_ok()
         }
     }
 }
 
-/// The members of a shard that this replica leads: itself, then those with a vote, then the others. A node that the meta shard does not
-/// know after its recovery tells its record soon, unless it is gone. Then the shard goes on without it.
+/// Returns the members of a shard that `leader` leads: the leader, then the other voters, then the
+/// learners. A node unknown to a recovered meta shard sends its record soon unless it is dead, in
+/// which case the shard continues without it.
 fn members(placement: &Placement, leader: &Replica) -> Vec<(ReplicaId, NodeId)> {
     let (me, group) = (leader.id(), leader.group());
     let state = group.state().current();
@@ -278,7 +284,8 @@ fn members(placement: &Placement, leader: &Replica) -> Vec<(ReplicaId, NodeId)> 
     members
 }
 
-/// Lets the new copy of a move take the place of an old one. Returns whether the meta shard has changed the order.
+/// Makes a move's new replica replace the `lagging` one. Returns whether the meta shard updated the
+/// move.
 async fn replace_silent_learner(router: &Router, replica_move: &Move, lagging: ReplicaId) -> bool {
     let start = StartMove {
         shard: replica_move.shard,
@@ -294,12 +301,13 @@ async fn replace_silent_learner(router: &Router, replica_move: &Move, lagging: R
         response.map(|outcome| outcome.outcome),
         Ok(Some(outcome::Outcome::Move(_)))
     );
-    tracing::info!(%shard, old = %lagging, new = to, replaced, "a silent copy without a vote gives way to a new one");
+    tracing::info!(%shard, old = %lagging, new = to, replaced, "replacing a silent learner with a new replica");
     replaced
 }
 
-/// The copies that a shard's leader brings about, and whether the move's new replica is not among them, because the move is
-/// withdrawn. Once the new replica votes, it is too late to withdraw the move.
+/// Returns the replicas that a shard's leader must establish, and whether the move's new replica is
+/// excluded because the move is cancelled. Once the new replica is a voter, it is too late to
+/// cancel.
 fn target_copies(
     placed: &[(ReplicaId, NodeId)],
     replica_move: Option<&Move>,
@@ -324,15 +332,15 @@ fn target_copies(
     if replica_move.from == 0 || members.contains_key(&from) {
         return (settled(placed.to_vec()), true);
     }
-    // An earlier new replica had replaced the old one, and was lost. Both may be dead, so the members stay as they are until
-    // the next move, or until the old replica is added again.
+    // An earlier new replica replaced the old one and was then lost. Both may be dead, so keep the
+    // current members until the next move, or until the old replica is added again.
     let mut others: Vec<_> = members.iter().map(|(id, node)| (*id, *node)).collect();
     others.retain(|(id, _)| *id != to);
     others.sort_by_key(|(id, _)| !voters.contains(id));
     (settled(others), true)
 }
 
-/// The copies that a shard will have after its move, the preferred leader first.
+/// Returns the replicas that a shard will have after its move, preferred leader first.
 fn copies_after_move(
     placed: &[(ReplicaId, NodeId)],
     replica_move: &Move,
@@ -359,7 +367,7 @@ async fn finish_move(router: &Router, replica_move: &Move, cancelled: bool) {
     };
     let command = command::Command::FinishMove(finish);
     let finished = router.propose(ShardId::META, command, META_TIMEOUT);
-    // Without an answer, the meta shard still has the move, and the next round finishes it.
+    // On failure, the move remains in the meta shard and the next round finishes it.
     if finished.await.is_err() {
         return;
     }
@@ -369,14 +377,14 @@ async fn finish_move(router: &Router, replica_move: &Move, cancelled: bool) {
         replica_move.to,
     );
     if cancelled {
-        tracing::info!(%shard, from, to, "the move of a replica was withdrawn")
+        tracing::info!(%shard, from, to, "replica move cancelled")
     } else {
         metrics::MOVES.handle().increment(1);
-        tracing::info!(%shard, from, to, node = replica_move.node, "a replica has moved");
+        tracing::info!(%shard, from, to, node = replica_move.node, "replica moved");
     }
 }
 
-/// Hands the leadership over to a replica that stays.
+/// Transfers leadership to a replica that remains in the shard.
 async fn transfer_leadership(router: &Router, replica: &Replica, copies: &[(ReplicaId, NodeId)]) {
     let shard = replica.shard();
     let is_eligible = |(id, node): &&(ReplicaId, NodeId)| {
@@ -384,13 +392,13 @@ async fn transfer_leadership(router: &Router, replica: &Replica, copies: &[(Repl
         *id != replica.id() && may_lead && replica.can_transfer_to(*id)
     };
     let Some((id, node)) = copies.iter().find(is_eligible) else {
-        tracing::warn!(%shard, "the leader is to be replaced, and no other replica can lead yet");
+        tracing::warn!(%shard, "the leader must be replaced, but no other replica can lead yet");
         return;
     };
     let result = replica
         .transfer_leadership(&*router.peers, *node, *id)
         .await;
-    tracing::info!(%shard, %node, ok = result.is_ok(), "leadership handed over, because its replica is to be replaced");
+    tracing::info!(%shard, %node, ok = result.is_ok(), "leader transfer attempted because the leader's replica is being replaced");
     if result.is_err() {
         tokio::time::sleep(TRANSFER_RETRY_DELAY).await;
     }

@@ -1,13 +1,15 @@
-//! An exhaustive search of the move protocol in a small cluster: every order of steps of the meta shard, the planner, the nodes and
-//! the shard's leader, with a lost disk, an administrator who removes nodes and keeps them after all, and a meta shard that is recovered
-//! from an old copy.
+//! Exhaustive model check of the move protocol in a small cluster. It explores every interleaving
+//! of the meta shard, the planner, the nodes and the shard's leader. The faults are a lost disk, an
+//! administrator who removes nodes and then reverts that, and a meta shard recovered from a stale
+//! replica.
 //!
-//! The commands of the meta shard, the planner, and the leader's next step are the real ones. What is between them follows
-//! `moves.rs`. A leader changes the members by the placement that it has read, although the meta shard may have a newer one, and may
-//! lose its leadership or restart before that. A node deletes a replica some time after it has read that it may.
+//! The meta shard's commands, the planner and the leader's next step are the real code. The glue
+//! between them mirrors `moves/mod.rs`. A leader changes the membership based on the placement that
+//! it has read, even if the meta shard has a newer one, and may lose leadership or restart before
+//! doing so. A node deletes a replica some time after reading that it may.
 //!
-//! In every state a majority of the voters still has all messages, and no deleted replica votes. From every state the moves can
-//! come to an end without further faults.
+//! Safety: in every state, a majority of the voters has all messages, and no deleted replica is a
+//! voter. Liveness: from every state, the moves can finish if there are no further faults.
 
 #![allow(clippy::unwrap_used)]
 
@@ -30,7 +32,7 @@ use super::*;
 
 const SHARD: ShardId = ShardId(0);
 
-/// What a replica has on its disk.
+/// The contents of a replica's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Data {
     /// Nothing yet.
@@ -43,23 +45,23 @@ enum Data {
     Deleted,
 }
 
-/// Faults that may still happen.
+/// Number of faults that may still be injected.
 #[derive(Clone, Copy, Debug, Hash)]
 struct FaultBudget {
     /// Lost disks.
     disk_losses: u8,
-    /// Changes of what a node is used for.
+    /// Node state changes by an administrator.
     node_state_changes: u8,
 }
 
-/// What a shard's leader has read from the meta shard.
+/// The target that a shard's leader has read from the meta shard.
 #[derive(Clone, Debug, Hash)]
 struct MembershipTarget {
     copies: DesiredReplicas,
     report: Option<Report>,
 }
 
-/// What the leader reports when the members are right.
+/// The leader's report once the membership matches the target.
 #[derive(Clone, Copy, Debug, Hash)]
 struct Report {
     from: u64,
@@ -71,22 +73,23 @@ struct Report {
 #[derive(Clone, Debug)]
 struct World {
     cluster: ClusterState,
-    /// The copy from which the meta shard may be recovered, once.
+    /// The stale state from which the meta shard may be recovered, once.
     stale_cluster: Option<ClusterState>,
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
     replicas: BTreeMap<u64, (NodeId, Data)>,
-    /// Each node's store number; `None` while the node is dead.
+    /// Each node's store id, or `None` while the node is dead.
     stores: BTreeMap<NodeId, Option<u64>>,
     /// Replicas that a node is about to delete.
     pending_deletion: BTreeSet<u64>,
     target: Option<MembershipTarget>,
-    /// The report of a finished move, on its way to the meta shard.
+    /// The report of a finished move, in flight to the meta shard.
     report: Option<Report>,
     faults: FaultBudget,
-    /// Nodes also delete replicas that are still on their way. The search must find that.
+    /// Injected bug that the search must find: nodes also delete replicas that are still being
+    /// added.
     deletes_early: bool,
-    /// A new copy never takes the place of a dead one. The search must find that.
+    /// Injected bug that the search must find: a new replica never replaces a dead one.
     waits_for_dead_learner: bool,
 }
 
@@ -104,7 +107,8 @@ fn raw_ids(ids: impl IntoIterator<Item = ReplicaId>) -> BTreeSet<u64> {
 }
 
 impl World {
-    /// Nodes 1 to `nodes`. The first `holders` of them hold the shard, which should have three copies.
+    /// Creates nodes 1 to `nodes`. The first `holders` of them host the shard, whose replication
+    /// factor is three.
     fn new(nodes: u8, holders: u8, faults: FaultBudget) -> Self {
         let record = |number| NodeRecord {
             id: node(number).to_string(),
@@ -189,7 +193,7 @@ impl World {
         ClusterView::from_placement(&self.placement(), |node| self.stores[&node].is_some())
     }
 
-    /// Nothing moves, and nothing has to.
+    /// Whether no move is in progress and none is needed.
     fn is_quiescent(&self) -> bool {
         let survey = self.survey();
         let placement = self.placement();
@@ -199,16 +203,18 @@ impl World {
             && planner::next_moves(&survey.planner_input()).is_empty()
     }
 
-    /// A text for the first broken invariant.
+    /// Describes the first violated invariant, if any.
     fn violated_invariant(&self) -> Option<String> {
         let deleted = |id: &&u64| self.has_data(**id, Data::Deleted);
         if let Some(id) = self.voters.iter().find(deleted) {
-            return Some(format!("replica {id} votes and was deleted"));
+            return Some(format!("replica {id} is a voter but was deleted"));
         }
-        (!self.can_commit(&self.voters)).then(|| "the messages have no majority".to_owned())
+        (!self.can_commit(&self.voters))
+            .then(|| "no majority of voters has all messages".to_owned())
     }
 
-    /// Forgets what can have no effect any more, and numbers the replicas anew. Otherwise alike states would differ by their history.
+    /// Drops state that can no longer have any effect, and renumbers the replicas. Otherwise,
+    /// equivalent states would differ by their history.
     fn canonicalize(mut self) -> Self {
         let moves = self.cluster.moves.iter();
         let moves: Vec<(u64, u64)> = moves
@@ -231,7 +237,7 @@ impl World {
         self.replicas
             .retain(|id, (_, data)| referenced.contains(id) || is_live(data));
         referenced.extend(self.replicas.keys());
-        // 0 stands for no replica.
+        // 0 means no replica.
         referenced.insert(0);
         let number = |id: u64| {
             referenced
@@ -293,7 +299,7 @@ impl World {
         hasher.digest128()
     }
 
-    /// Every state that one step leads to.
+    /// Returns all states reachable in one step.
     fn successors(&self) -> Vec<World> {
         let mut next = Vec::new();
         let mut step = |action: &dyn Fn(&mut World)| {
@@ -328,7 +334,7 @@ impl World {
         next
     }
 
-    /// Every state that one fault leads to.
+    /// Returns all states reachable through one fault.
     fn fault_successors(&self) -> Vec<World> {
         let mut next = Vec::new();
         if self.stale_cluster.is_some() {
@@ -361,13 +367,14 @@ impl World {
         next
     }
 
-    /// Whether the shard still has one or two voters, and one of them is on this node. No rule could save such a shard.
+    /// Whether the shard has only one or two voters and `node` hosts one of them. No protocol could
+    /// survive losing that voter.
     fn hosts_essential_voter(&self, node: NodeId) -> bool {
         let mut voters = self.voters.iter();
         self.voters.len() < 3 && voters.any(|id| self.node_of(*id) == node)
     }
 
-    /// The node of a replica; node 0 if the replica was never opened.
+    /// Returns a replica's node, or node 0 if the replica was never opened.
     fn node_of(&self, id: u64) -> NodeId {
         self.replicas.get(&id).map_or(node(0), |entry| entry.0)
     }
@@ -390,7 +397,8 @@ impl World {
         }));
     }
 
-    /// The node comes back with an empty store, or is dead for good, and the administrator says so.
+    /// Loses a node's disk. The node either returns with an empty store, or stays dead and is
+    /// marked as lost by the administrator.
     fn lose_disk(&mut self, node: NodeId, returns: bool) {
         let local = self.replicas.iter().filter(|(_, entry)| entry.0 == node);
         let lost: Vec<u64> = local
@@ -407,7 +415,7 @@ impl World {
         }
     }
 
-    /// One order of the planner. See `controller::planning`.
+    /// Applies one decision of the planner. See `controller::planning`.
     fn run_planner(&mut self) {
         let survey = self.survey();
         let situation = survey.planner_input();
@@ -424,7 +432,7 @@ impl World {
         }
     }
 
-    /// See [`Moves::ordered`].
+    /// See [`Moves::incoming_replica`].
     fn open_replica(&mut self, me: NodeId, store: u64) {
         let placement = self.placement();
         let Some(replica_move) = placement.move_of(SHARD) else {
@@ -442,7 +450,7 @@ impl World {
         }
     }
 
-    /// See [`Moves::forget_moved`].
+    /// See [`Moves::retire_moved`].
     fn retire_moved(&mut self, me: NodeId) {
         let placement = self.placement();
         let is_unneeded = |(id, entry): &(&u64, &(NodeId, Data))| {
@@ -487,7 +495,8 @@ impl World {
         }));
     }
 
-    /// The leader's next step: it reads the placement, or changes the members. See [`advance`].
+    /// Takes the leader's next step: reads the placement or changes the membership. See
+    /// [`advance`].
     fn step_leader(&mut self) {
         if !self.can_commit(&self.voters) {
             return;
@@ -531,7 +540,7 @@ impl World {
                 }
             }
             MembershipStep::TransferLeader => {
-                unreachable!("a replica that stays leads, if there is one")
+                unreachable!("a remaining replica leads whenever there is one")
             }
             MembershipStep::Remove(removed) => {
                 let removed = raw_ids(removed);
@@ -541,7 +550,7 @@ impl World {
         }
     }
 
-    /// Any replica that can lead.
+    /// Returns any replica that can lead.
     fn leader(&self) -> ReplicaId {
         let mut voters = self.voters.iter();
         ReplicaId(
@@ -551,7 +560,8 @@ impl World {
         )
     }
 
-    /// See [`super::members`]. Replicas that were never opened are left out, because only their nodes' orders say where they are.
+    /// See [`super::members`]. Replicas that were never opened are omitted, because only their
+    /// moves record where they are.
     fn report_replicas(&mut self) {
         let members = self.voters.union(&self.learners).copied();
         let mut members: Vec<u64> = members
@@ -585,7 +595,7 @@ impl World {
         }
     }
 
-    /// See [`super::Aim::held_up_by`] and [`super::give_way`].
+    /// See [`super::MembershipTarget::move_blocked_by`] and [`super::replace_silent_learner`].
     fn replace_silent_learner(&mut self, target: &MembershipTarget, lagging: ReplicaId) {
         let mut moves = self.cluster.moves.iter();
         let replica_move =
@@ -619,11 +629,11 @@ impl World {
     }
 }
 
-/// Visits every state. Returns their number.
+/// Visits every reachable state and returns the number of states.
 fn search(first: World) -> usize {
     let mut worlds = vec![first.canonicalize()];
     let mut indexes: HashMap<u128, usize> = HashMap::from([(worlds[0].fingerprint(), 0)]);
-    // For each state those that lead to it without a fault.
+    // The fault-free predecessors of each state.
     let mut predecessors = vec![Vec::new()];
     let mut quiescent = Vec::new();
     let mut current = 0;
@@ -657,7 +667,10 @@ fn search(first: World) -> usize {
         }
     }
     if let Some(stuck) = can_settle.iter().position(|can_settle| !can_settle) {
-        panic!("the moves never end from here on: {:#?}", worlds[stuck]);
+        panic!(
+            "the moves never finish from this state: {:#?}",
+            worlds[stuck]
+        );
     }
     worlds.len()
 }
@@ -680,7 +693,8 @@ fn single_replica_grows_to_three_while_nodes_leave() {
     println!("{} states", search(World::new(4, 1, faults)));
 }
 
-/// A second copy was lost while the third one was on its way, and the shard stayed at one voter for ever.
+/// Regression test: the second replica was lost while the third was being added, and the shard
+/// stayed at one voter forever.
 #[test]
 fn single_replica_grows_to_three_despite_disk_loss() {
     let faults = FaultBudget {
@@ -690,7 +704,8 @@ fn single_replica_grows_to_three_despite_disk_loss() {
     println!("{} states", search(World::new(4, 1, faults)));
 }
 
-/// The copy did not know the last moves, and nodes deleted replicas that had all messages.
+/// Regression test: the stale state lacked the latest moves, so nodes deleted replicas that had all
+/// messages.
 #[test]
 fn messages_survive_meta_shard_recovery_from_stale_replica() {
     let faults = FaultBudget {
@@ -703,7 +718,7 @@ fn messages_survive_meta_shard_recovery_from_stale_replica() {
 }
 
 #[test]
-#[should_panic(expected = "the moves never end")]
+#[should_panic(expected = "the moves never finish")]
 fn detects_move_blocked_by_dead_learner() {
     let faults = FaultBudget {
         disk_losses: 1,
@@ -716,7 +731,7 @@ fn detects_move_blocked_by_dead_learner() {
 }
 
 #[test]
-#[should_panic(expected = "votes and was deleted")]
+#[should_panic(expected = "is a voter but was deleted")]
 fn detects_premature_replica_deletion() {
     let faults = FaultBudget {
         disk_losses: 0,

@@ -1,13 +1,15 @@
-//! Opens a node's store, or, if the store cannot be trusted any more, an empty one in its place: the *rebuild*.
+//! Opens a node's store or, if the store can no longer be trusted, replaces it with an empty one: a
+//! *rebuild*.
 //!
-//! When the store cannot tell which replica's data is damaged, the whole node is out of service (contract C9). It keeps
-//! its node id and gives up all its replica ids. The damaged store is set aside by one rename, an empty one is made,
-//! and the node learns its cluster again from the other nodes. The replicas that the meta shard has placed here are
-//! then *lost*, and are replaced under new ids. Only after that is the old store deleted.
+//! If corruption cannot be attributed to a single replica, the whole node goes out of service
+//! (contract C9). It keeps its node id and gives up all its replica ids. The corrupt store is
+//! quarantined with a single rename, an empty store is created, and the node fetches the cluster
+//! state from its peers. The replicas that the meta shard has placed here are then *lost*, and are
+//! replaced under new ids. Only then is the old store deleted.
 //!
-//! Without the file `identity`, a node is a new one. A damaged store is not set aside while a shard needs this node for its
-//! majority: the replica could not be replaced, and the damage may be repaired. If the store is gone, the node always asks the
-//! others.
+//! A node without an `identity` file is a new node. A corrupt store is not quarantined while any
+//! shard needs this node for its majority, because the replica could not be replaced and the
+//! corruption may be repairable. If the store is missing, the node always queries its peers.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,15 +29,17 @@ use roost_state::storage::{Store, value};
 
 use super::identity;
 
-/// Maximum number of stores set aside: the first one, and those that were damaged before its rebuild ended. Each may
-/// hold data that no other node has, so none is deleted to make room for the next.
+/// Maximum number of quarantined stores: the first one, plus any that became corrupt before its
+/// rebuild finished. Each may hold data that no other node has, so none is deleted to free a slot.
 const QUARANTINED_STORES_MAX: usize = 4;
 
-/// Opens the store of a data directory. Also returns the node's identity, if the node has belonged to a cluster. A damaged
-/// store is set aside and replaced by an empty one, if the node can be rebuilt.
+/// Opens the store in a data directory. Also returns the node's identity, if it has ever belonged
+/// to a cluster. A corrupt store is quarantined and replaced with an empty one, provided that the
+/// node can be rebuilt.
 ///
 /// # Errors
-/// A store that cannot be opened for another reason, or that must not be rebuilt. The text says what to do.
+/// Fails if the store cannot be opened for another reason, or must not be rebuilt. The message
+/// explains what to do.
 pub(crate) fn open(
     config: &Config,
     open_files_max: usize,
@@ -49,10 +53,7 @@ pub(crate) fn open(
         (Some(identity_file), Some(reason)) => {
             if !identity_file.is_replaceable {
                 bail!(
-                    "the store in {} is damaged: {reason}. When this node last ran, some shards had no majority on other nodes, \
-                     so the node does not replace the store, and nothing is changed. Repair the disk or restore the files. If the \
-                     other nodes serve every shard without this one, move the store away, and the node is rebuilt. To give up the \
-                     data that only this node has, move its whole data directory away; it then starts as a new node",
+                    "the store in {} is corrupt: {reason}. When this node last ran, some shards had no majority without it, so the node does not replace the store, and nothing was changed. Repair the disk or restore the files. If the other nodes serve every shard without this one, move the store away to rebuild the node. To give up the data that only this node has, move its whole data directory away; it then starts as a new node",
                     path.display()
                 );
             }
@@ -60,13 +61,11 @@ pub(crate) fn open(
                 quarantine_paths(&config.data_dir).find(|quarantine| !quarantine.exists())
             else {
                 bail!(
-                    "{reason}. {QUARANTINED_STORES_MAX} stores were set aside in {} before, and no rebuild has ended since. Check this \
-                     disk first. If roost status shows every shard served without this node, remove them and start again; \
-                     else keep them",
+                    "{reason}. {QUARANTINED_STORES_MAX} stores are already quarantined in {}, and no rebuild has finished since. Check the disk first. If roost status shows that every shard is served without this node, remove them and restart; otherwise keep them",
                     config.data_dir.display()
                 );
             };
-            tracing::error!(reason, aside = %quarantine.display(), "the store is damaged; it is set aside and rebuilt");
+            tracing::error!(reason, aside = %quarantine.display(), "the store is corrupt; quarantining it and rebuilding");
             corruption::set_aside(&path, &quarantine)?;
             RocksStore::open(&path, &options)
         }
@@ -74,21 +73,22 @@ pub(crate) fn open(
     };
     let store: Arc<dyn Store> =
         Arc::new(store.with_context(|| format!("cannot open the store in {}", path.display()))?);
-    // Also true after a crash between the rename of the old store and the new store's first row.
+    // Also true after a crash between renaming the old store and writing the new store's first row.
     if let Some(identity_file) = &identity_file
         && value::get::<NodeIdentity>(&*store, &Key::Identity)?.is_none()
     {
         tracing::error!(
             node = identity_file.node,
             cluster = identity_file.cluster_id,
-            "the store is lost; the node is rebuilt"
+            "the store is lost; rebuilding the node"
         );
     }
     Ok((store, identity_file))
 }
 
-/// Marks the store as damaged if the error is damage in the node's own rows, and returns whether it is. No single replica
-/// can be replaced to repair such rows, and every further start would fail. The next start rebuilds the node.
+/// Marks the store as corrupt if `error` is corruption in the node's own rows, and returns whether
+/// it is. Replacing a replica cannot repair these rows, so every later start would fail. With the
+/// mark, the next start rebuilds the node.
 pub(crate) fn mark_if_corrupt(config: &Config, error: &anyhow::Error) -> bool {
     let error = error.downcast_ref();
     let corruption = error.filter(|error| matches!(error, storage::Error::Corrupt { .. }));
@@ -98,11 +98,11 @@ pub(crate) fn mark_if_corrupt(config: &Config, error: &anyhow::Error) -> bool {
     corruption.is_some()
 }
 
-/// Bytes of write-ahead log. Beyond it, the oldest writes in memory are flushed to files, so that the log can be truncated. A
-/// start replays all of it twice, so this also bounds the time of a start.
+/// Maximum size of the write-ahead log. Beyond it, the oldest in-memory writes are flushed so that
+/// the log can be truncated. Startup replays the whole log twice, so this also limits startup time.
 const WAL_BYTES_MAX: u64 = 256 << 20;
 
-/// The store's settings from the node's.
+/// Derives the store options from the node's settings.
 fn store_options(config: &Config, open_files_max: usize) -> Options {
     let bytes = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
     Options {
@@ -114,12 +114,12 @@ fn store_options(config: &Config, open_files_max: usize) -> Options {
     }
 }
 
-/// The directory of the store's files.
+/// Returns the store's directory.
 fn store_path(config: &Config) -> PathBuf {
     config.data_dir.join("store")
 }
 
-/// The paths for stores that are set aside, in order of use.
+/// Returns the paths for quarantined stores, in order of use.
 fn quarantine_paths(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let name = |n| match n {
         1 => "store.damaged".to_owned(),
@@ -128,16 +128,17 @@ fn quarantine_paths(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     (1..=QUARANTINED_STORES_MAX).map(move |n| data_dir.join(name(n)))
 }
 
-/// The replicas that the cluster has placed on this node and that its disk does not know: they were in a former store.
-/// An order to replace a replica names the store that may open the new replica. An order for a former store may have
-/// been carried out there, so its new replica is lost too.
+/// Returns the replicas that are placed on this node but missing from its disk, because they were
+/// in a previous store. A move names the store that may open its new replica. A move for a previous
+/// store may have been executed there, so its new replica is lost too.
 pub(crate) fn find_lost_replicas(
     me: NodeId,
     store_id: u64,
     placement: &Placement,
     locals: &[LocalReplica],
 ) -> Vec<LocalReplica> {
-    // The founding plan lacks the replicas that were replaced since. Only the meta shard's placement counts.
+    // The bootstrap plan does not reflect later replacements. Only the meta shard's placement is
+    // authoritative.
     if placement.epoch == 0 && !failpoints::on(Failpoint::IdReused) {
         return Vec::new();
     }
@@ -155,7 +156,7 @@ pub(crate) fn find_lost_replicas(
         .collect()
 }
 
-/// Progress of the rebuild as text, or `None` if the node is not rebuilding.
+/// Describes the progress of the rebuild, or returns `None` if the node is not rebuilding.
 pub(crate) fn progress(
     me: NodeId,
     placement: &Placement,
@@ -163,7 +164,8 @@ pub(crate) fn progress(
 ) -> Option<String> {
     if placement.epoch == 0 && locals.is_empty() {
         return Some(
-            "rebuilding: waits for the meta shard to say which replicas were here".to_owned(),
+            "rebuilding: waiting for the meta shard to report which replicas were on this node"
+                .to_owned(),
         );
     }
     let is_lost = |id: ReplicaId| {
@@ -176,19 +178,20 @@ pub(crate) fn progress(
     let waiting = placed.iter().filter(|(_, id)| is_lost(*id)).count();
     (waiting > 0).then(|| {
         let (replaced, total) = (placed.len() - waiting, placed.len());
-        format!("rebuilding: {replaced} of {total} replicas renewed")
+        format!("rebuilding: {replaced} of {total} replicas replaced")
     })
 }
 
-/// Whether any store is set aside.
+/// Whether any store is quarantined.
 pub(crate) fn has_quarantined_store(data_dir: &Path) -> bool {
     quarantine_paths(data_dir).any(|quarantine| quarantine.exists())
 }
 
-/// Deletes the stores that were set aside, once they are no longer needed. Returns true if there was any. Blocks.
+/// Deletes the quarantined stores once they are no longer needed. Returns whether there were any.
+/// Blocks.
 ///
 /// # Errors
-/// I/O errors. Another call continues the deletion.
+/// Fails on I/O errors. Calling it again resumes the deletion.
 pub(crate) fn delete_quarantined_stores(data_dir: &Path) -> io::Result<bool> {
     let mut deleted = false;
     for quarantine in quarantine_paths(data_dir) {

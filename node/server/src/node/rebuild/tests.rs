@@ -1,4 +1,4 @@
-//! Simulates a crash at every step of a rebuild. A crash is a copy of the data directory at that moment.
+//! Simulates a crash at every step of a rebuild by copying the data directory at that moment.
 
 #![allow(clippy::unwrap_used)]
 
@@ -21,7 +21,7 @@ const SHARDS: u32 = 4;
 const OPEN_FILES_MAX: usize = 64;
 const QUARANTINE_DIR: &str = "store.damaged";
 
-/// The contents of all files in a directory, by relative path.
+/// Returns the contents of all files in a directory, by relative path.
 fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut directories = vec![dir.to_owned()];
@@ -39,7 +39,7 @@ fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// A copy of the data directory, as a kill at this moment leaves it.
+/// Copies the data directory as a kill at this moment would leave it.
 fn crash_image(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     for name in read_files(dir).into_keys() {
@@ -79,7 +79,7 @@ fn plan(me: NodeId) -> Plan {
     placement::plan("c".to_owned(), nodes, SHARDS, 3, hash).unwrap()
 }
 
-/// The placement at the meta shard: unchanged since the founding.
+/// Returns the meta shard's placement, unchanged since bootstrap.
 fn placement(plan: &Plan) -> Placement {
     let state = ClusterState {
         epoch: 1,
@@ -88,7 +88,7 @@ fn placement(plan: &Plan) -> Placement {
     Placement::from_state(&state).unwrap()
 }
 
-/// Starts a node, up to the point where it has found its lost replicas.
+/// Starts a node, up to the point where it has identified its lost replicas.
 fn start(config: &Config, plan: &Plan) -> (Arc<dyn Store>, Arc<Bootstrap>) {
     let (store, identity_file) = open(config, OPEN_FILES_MAX).unwrap();
     let bootstrap = node::open(config, "test", Arc::clone(&store), identity_file, None).unwrap();
@@ -105,7 +105,7 @@ fn start(config: &Config, plan: &Plan) -> (Arc<dyn Store>, Arc<Bootstrap>) {
     (store, bootstrap)
 }
 
-/// A founded node whose store is damaged.
+/// A bootstrapped node with a corrupt store.
 struct CorruptNode {
     dir: TempDir,
     me: NodeId,
@@ -148,7 +148,8 @@ impl CorruptNode {
         }
     }
 
-    /// Checks that the old store is complete, in its place or set aside, and that none of its replicas is opened again.
+    /// Checks that the old store is complete, whether in place or quarantined, and that none of its
+    /// replicas is reopened.
     fn check(&self, data_dir: &Path, label: &str) {
         let config = config(data_dir);
         let (store, bootstrap) = start(&config, &self.plan);
@@ -166,14 +167,14 @@ impl CorruptNode {
         let quarantine = read_files(&data_dir.join(QUARANTINE_DIR));
         assert!(
             quarantine == self.files,
-            "{label}: the store set aside is not whole"
+            "{label}: the quarantined store is incomplete"
         );
     }
 }
 
-/// Goal: after a crash at any point between the damage and the new store's first rows, the next start ends like an
-/// undisturbed one: the same node, a new store, every replica lost, the old store complete. Method: a copy of the data
-/// directory after each step. The node starts twice from each copy.
+/// After a crash at any point between the corruption and the new store's first rows, the next start
+/// has the same result as an uninterrupted one: same node id, new store, all replicas lost, old
+/// store complete. The node starts twice from a copy of the data directory taken after each step.
 #[test]
 fn quarantine_survives_crash_at_any_step() {
     let corrupt = CorruptNode::new();
@@ -199,14 +200,15 @@ fn quarantine_survives_crash_at_any_step() {
     }
     for (step, image) in &images {
         corrupt.check(image.path(), step);
-        corrupt.check(image.path(), &format!("{step}, and once more"));
+        corrupt.check(image.path(), &format!("{step}, second start"));
     }
     corrupt.check(corrupt.dir.path(), "undisturbed");
 }
 
-/// Goal: a damaged store is set aside only if other nodes can replace it, and the cluster as it is now decides that. It was once
-/// decided by the number of copies at the cluster's creation. Method: the only node of a cluster rejects to start with a damaged
-/// store. The damage is repaired, the cluster grows, and the next damaged store is set aside.
+/// A corrupt store is quarantined only if other nodes can replace it, based on the current cluster
+/// rather than (as it once was) the replica count at creation. The only node of a cluster fails to
+/// start with a corrupt store. After a repair, the cluster grows, and the next corrupt store is
+/// quarantined.
 #[tokio::test]
 async fn corrupt_store_is_quarantined_only_if_replaceable() {
     let dir = tempfile::tempdir().unwrap();
@@ -225,7 +227,7 @@ async fn corrupt_store_is_quarantined_only_if_replaceable() {
     drop(bootstrap);
     corruption::mark_corrupt(&store_path(&config), "for a test");
     let error = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
-    assert!(error.contains("nothing is changed"), "{error}");
+    assert!(error.contains("nothing was changed"), "{error}");
     fs::remove_file(store_path(&config).join("DAMAGED")).unwrap();
 
     let bootstrap = start();
@@ -249,8 +251,8 @@ async fn corrupt_store_is_quarantined_only_if_replaceable() {
     assert!(has_quarantined_store(dir.path()));
 }
 
-/// Goal: a crash during the deletion of the old store brings none of its data back. Method: the store set aside loses
-/// one file after the other. Each time the node starts, and then deletes the rest.
+/// A crash while deleting the old store does not bring back any of its data. The quarantined store
+/// loses one file at a time; after each, the node starts and deletes the rest.
 #[test]
 fn old_store_deletion_resumes_after_crash() {
     let corrupt = CorruptNode::new();
@@ -274,9 +276,9 @@ fn old_store_deletion_resumes_after_crash() {
     }
 }
 
-/// Goal: a node that is damaged again before its rebuild has ended starts another rebuild under the same id, and no
-/// store is deleted. Method: each new store is damaged, until the maximum of stores set aside is reached. The next
-/// start is rejected and changes nothing.
+/// A node that is corrupted again before its rebuild finishes starts another rebuild under the same
+/// id, and deletes no store. Once the maximum number of stores is quarantined, the next start fails
+/// and changes nothing.
 #[test]
 fn store_corrupted_during_rebuild_is_also_quarantined() {
     let corrupt = CorruptNode::new();
@@ -308,7 +310,10 @@ fn store_corrupted_during_rebuild_is_also_quarantined() {
     let before = read_files(corrupt.dir.path());
     for _ in 0..2 {
         let error = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
-        assert!(error.contains("4 stores were set aside"), "{error}");
+        assert!(
+            error.contains("4 stores are already quarantined"),
+            "{error}"
+        );
         assert!(read_files(corrupt.dir.path()) == before);
     }
     assert!(delete_quarantined_stores(corrupt.dir.path()).unwrap());

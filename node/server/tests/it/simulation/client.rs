@@ -1,4 +1,4 @@
-//! A device's connection to a node: frames in memory. It breaks when the node dies.
+//! A device's in-memory connection to a node. It breaks when the node dies.
 
 use std::time::Duration;
 
@@ -14,29 +14,29 @@ use tokio_util::sync::CancellationToken;
 
 use super::scenario::Scenario;
 
-/// Frames on their way to a node.
+/// Maximum number of frames in flight to a node.
 const FRAMES_MAX: usize = 1024;
-/// How long a client waits for its welcome before it tries another node.
+/// Time that a client waits for the welcome before trying another node.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The device that connects.
+/// A simulated device and its credentials.
 #[derive(Clone)]
 pub(super) struct Account {
     pub(super) device: Device,
     pub(super) key: [u8; 32],
-    /// Whether its senders watch receipts and ask for missed ones. Otherwise they rely on the receipts of the attached
-    /// session.
+    /// Whether its senders watch receipts and query missed ones. Otherwise, they rely on the
+    /// attached session's receipts.
     pub(super) watches_receipts: bool,
 }
 
-/// A session, from the client's side. Dropping it closes the connection.
+/// The client side of a session. Dropping it closes the connection.
 pub(super) struct ClientConnection {
     to_node: mpsc::Sender<Result<ClientFrame, FrameReadError>>,
     from_node: Frames,
     node_died: CancellationToken,
 }
 
-/// Connects to a node, if it runs and welcomes the device.
+/// Connects to a node. Returns `None` unless the node is running and accepts the device.
 pub(super) async fn connect(
     scenario: &Scenario,
     node: usize,
@@ -63,12 +63,14 @@ pub(super) async fn connect(
         server_frame::Frame::Goodbye(goodbye) => {
             let error = goodbye.error.unwrap_or_default();
             if !error.retryable {
-                scenario.report_violation(format!("{} is not welcome: {error:?}", account.device));
+                scenario.report_violation(format!("{} was rejected: {error:?}", account.device));
             }
             None
         }
         other => {
-            scenario.report_violation(format!("the first frame is a welcome, not {other:?}"));
+            scenario.report_violation(format!(
+                "expected a welcome as the first frame, got {other:?}"
+            ));
             None
         }
     }
@@ -83,7 +85,7 @@ impl ClientConnection {
         );
     }
 
-    /// The next frame; `None` when the connection is gone.
+    /// Returns the next frame, or `None` once the connection is closed.
     pub(super) async fn next_frame(&mut self) -> Option<server_frame::Frame> {
         tokio::select! {
             biased;
@@ -93,7 +95,7 @@ impl ClientConnection {
     }
 }
 
-/// A cursor in the form that histories use.
+/// Converts a cursor to the form used in histories.
 pub(super) fn to_message_ref(cursor: Cursor) -> MessageRef {
     MessageRef {
         incarnation: cursor.incarnation,

@@ -1,5 +1,5 @@
-//! Three nodes, and a fourth one that may join. The core of each is built as in `roost_server::node`, over a disk, a network and a clock in memory, without
-//! listeners.
+//! A cluster of three nodes, plus a fourth that may join. Each node's core is built as in
+//! `roost_server::node`, but on an in-memory disk, network and clock, and without listeners.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,24 +35,24 @@ use super::disk::InstrumentedStore;
 use super::observer::Observer;
 use super::{replica_equality, shard_agreement};
 
-/// The founding nodes. Each shard has a replica on as many nodes.
+/// Number of bootstrap nodes, which is also the replication factor.
 pub(super) const NODES: usize = 3;
 pub(super) const SHARDS: u32 = 4;
-/// Larger bodies are rejected permanently.
+/// Maximum body size. Larger bodies are rejected permanently.
 pub(super) const BODY_BYTES_MAX: usize = 1024;
-/// The most that a correct clock may be ahead.
+/// Maximum amount by which a correct clock may run ahead.
 pub(super) const CLOCK_ERROR_MAX_MS: u64 = 2_000;
 /// Noon on 2024-10-04 (UTC).
 const EPOCH_MS: u64 = 20_000 * 86_400_000 + 43_200_000;
-/// Shorter than usual, so that requests fail within a fault.
+/// Shorter than the default, so that requests time out during a fault.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time between two purges of the logs. A node that was down for longer needs a snapshot.
+/// Interval between log purges. A node that was down for longer needs a snapshot.
 const PURGE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a node is silent until a new disk may take its place.
+/// Time that a node must be silent before a new disk may replace it.
 pub(super) const REPLACE_AFTER: Duration = Duration::from_secs(20);
-/// Time limit for a node to join.
+/// Timeout for a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after a rejection to let it join.
+/// Delay before retrying a rejected join request.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The cluster. Nodes are numbered from 0.
@@ -61,7 +61,7 @@ pub(super) struct Cluster {
     pub(super) observer: RefCell<Observer>,
     pub(super) truncations: Arc<AtomicU64>,
     plan: Plan,
-    /// The wall clock's start.
+    /// The instant at which the wall clock started.
     start: Instant,
     nodes: RefCell<Vec<Node>>,
     skip_syncs: Cell<bool>,
@@ -72,19 +72,20 @@ struct Node {
     disk: MemoryStore,
     /// Changes when the disk is replaced.
     store_id: u64,
-    /// The difference between its wall clock and the virtual clock.
+    /// Offset of its wall clock from the virtual clock.
     offset_ms: Arc<AtomicI64>,
     running: Option<RunningNode>,
 }
 
 struct RunningNode {
-    /// The process: when it is cancelled, everything ends.
+    /// Represents the process: cancelling it stops everything.
     shutdown: CancellationToken,
     core: Core,
 }
 
 impl Cluster {
-    /// A founded cluster whose nodes all run. `offsets_ms` are the errors of their wall clocks.
+    /// Starts a bootstrapped cluster with all nodes running. `offsets_ms` holds their wall clock
+    /// offsets.
     pub(super) async fn start(seed: u64, offsets_ms: [u64; NODES]) -> Self {
         roost_cluster::raft::seed(seed);
         let ids: Vec<NodeId> = (1..=NODES as u128)
@@ -102,7 +103,7 @@ impl Cluster {
             network: Network::new(seed, LinkLimits::default()),
             observer: RefCell::default(),
             truncations: Arc::default(),
-            plan: plan.expect("three nodes make a cluster"),
+            plan: plan.expect("the plan for three nodes is valid"),
             start: Instant::now(),
             nodes: RefCell::default(),
             skip_syncs: Cell::new(false),
@@ -124,7 +125,7 @@ impl Cluster {
         cluster
     }
 
-    /// Adds another node, which holds no replicas yet.
+    /// Adds a node, which holds no replicas yet.
     pub(super) async fn add_node(&self, router: &Router) {
         let index = self.size();
         let id = NodeId::from_bytes((index as u128 + 1).to_be_bytes());
@@ -135,7 +136,7 @@ impl Cluster {
         loop {
             let command = command::Command::JoinNode(join.clone());
             let joined = router.propose(ShardId::META, command, JOIN_TIMEOUT).await;
-            let joined = joined.expect("the first faults come later");
+            let joined = joined.expect("no faults have been injected yet");
             if let Some(outcome::Outcome::Done(_)) = joined.outcome {
                 break;
             }
@@ -151,12 +152,12 @@ impl Cluster {
         self.power_on(index).await;
     }
 
-    /// Number of nodes, whether they run or not.
+    /// Returns the number of nodes, running or not.
     pub(super) fn size(&self) -> usize {
         self.nodes.borrow().len()
     }
 
-    /// The order to move a replica of a shard, the first, second or third, to a node that has none.
+    /// Returns a command that moves the shard's replica at index `replica` to a node that has none.
     pub(super) fn plan_move(&self, shard: ShardId, replica: usize) -> Option<StartMove> {
         let placement = self.latest_placement();
         let placed = placement.replicas(shard);
@@ -172,14 +173,14 @@ impl Cluster {
         })
     }
 
-    /// Whether the cluster has placed a shard on this replica.
+    /// Whether `replica` is in the shard's placement.
     pub(super) fn is_placed(&self, shard: ShardId, replica: u64) -> bool {
         let placement = self.latest_placement();
         let mut placed = placement.replicas(shard).iter();
         placed.any(|(id, _)| id.0 == replica)
     }
 
-    /// A disk as it is after the cluster was founded.
+    /// Returns a node's disk as it is right after bootstrap.
     fn bootstrapped_disk(&self, id: NodeId) -> MemoryStore {
         let disk = MemoryStore::new();
         let mut batch = Batch::default();
@@ -195,8 +196,8 @@ impl Cluster {
                 batch.put_row(&Key::Replica(ReplicaId(replica.replica)), &local);
             }
         }
-        disk.write(batch).expect("the store is whole");
-        disk.sync().expect("the store is whole");
+        disk.write(batch).expect("the store is healthy");
+        disk.sync().expect("the store is healthy");
         disk
     }
 
@@ -204,7 +205,7 @@ impl Cluster {
         self.nodes.borrow()[index].id
     }
 
-    /// The node that leads a shard, if one does.
+    /// Returns the node that leads a shard, if any.
     pub(super) fn leader(&self, shard: ShardId) -> Option<usize> {
         let nodes = self.nodes.borrow();
         let leads = |node: &Node| {
@@ -218,7 +219,7 @@ impl Cluster {
         self.nodes.borrow()[index].running.is_some()
     }
 
-    /// Nodes that have ended themselves and are not restarted yet.
+    /// Returns the nodes that exited on their own and have not been restarted.
     pub(super) fn exited_nodes(&self) -> Vec<usize> {
         let nodes = self.nodes.borrow();
         let has_exited = |node: &Node| {
@@ -229,7 +230,7 @@ impl Cluster {
         numbers.filter(|&index| has_exited(&nodes[index])).collect()
     }
 
-    /// Index of the last entry in the log of a shard's replica on a node that runs.
+    /// Returns the last log index of a shard's replica on a running node.
     pub(super) fn last_log(&self, index: usize, shard: ShardId) -> Option<u64> {
         let nodes = self.nodes.borrow();
         let replicas = &nodes[index].running.as_ref()?.core.replicas;
@@ -241,7 +242,7 @@ impl Cluster {
         Some(Arc::clone(&nodes[index].running.as_ref()?.core.router))
     }
 
-    /// A running node's sessions, and a token that is cancelled with the node.
+    /// Returns a running node's sessions, and a token that is cancelled when the node stops.
     pub(super) fn sessions(&self, index: usize) -> Option<(Arc<Sessions>, CancellationToken)> {
         let nodes = self.nodes.borrow();
         let running = nodes[index].running.as_ref()?;
@@ -251,7 +252,7 @@ impl Cluster {
         ))
     }
 
-    /// Whether disks report syncs that they do not do, from now on and after every crash.
+    /// Sets whether disks acknowledge syncs without performing them. The setting survives crashes.
     pub(super) fn set_skip_syncs(&self, skip: bool) {
         self.skip_syncs.set(skip);
         for node in &*self.nodes.borrow() {
@@ -259,12 +260,12 @@ impl Cluster {
         }
     }
 
-    /// Batches that a node's crash could lose now.
+    /// Returns the number of batches that the node could lose if it crashed now.
     pub(super) fn unsynced(&self, index: usize) -> usize {
         self.nodes.borrow()[index].disk.unsynced()
     }
 
-    /// Keys of the queue entries on a node's disk.
+    /// Returns the keys of the queue entries on a node's disk.
     pub(super) fn entry_keys(&self, index: usize) -> Vec<bytes::Bytes> {
         let disk = self.nodes.borrow()[index].disk.clone();
         let rows = disk.scan(Column::State, all_keys());
@@ -273,28 +274,32 @@ impl Cluster {
             .collect()
     }
 
-    /// Flips a bit of a row on a node's disk.
+    /// Flips a bit in a row on a node's disk.
     pub(super) fn flip_bit(&self, index: usize, key: &[u8]) {
         self.nodes.borrow()[index].disk.flip_bit(Column::State, key);
     }
 
-    /// Gives a node's replica of a shard a row that no command has written, with a right checksum. Returns the replica.
+    /// Inserts a row that no command wrote, with a valid checksum, into a node's replica of a
+    /// shard. Returns the replica.
     pub(super) fn inject_row(&self, index: usize, shard: ShardId, user: &str) -> Arc<Replica> {
-        let router = self.router(index).expect("it runs");
-        let replica = router.replicas.get(shard).expect("every node has one");
+        let router = self.router(index).expect("the node is running");
+        let replica = router
+            .replicas
+            .get(shard)
+            .expect("every node has a replica");
         let (view, mut batch) = (replica.view(), roost_state::storage::Batch::default());
         batch.put_row(&Key::Block(view.home(), user, user), &());
-        view.store().write(batch).expect("the disk works");
+        view.store().write(batch).expect("the store is healthy");
         replica
     }
 
-    /// Moves a node's wall clock.
+    /// Shifts a node's wall clock.
     pub(super) fn shift_clock(&self, index: usize, by_ms: i64) {
         let nodes = self.nodes.borrow();
         nodes[index].offset_ms.fetch_add(by_ms, Ordering::Relaxed);
     }
 
-    /// Power loss: the first `keep` unsynced batches survive.
+    /// Simulates a power loss in which the first `keep` unsynced batches survive.
     pub(super) fn crash(&self, index: usize, keep: usize) {
         let mut nodes = self.nodes.borrow_mut();
         let node = &mut nodes[index];
@@ -305,7 +310,8 @@ impl Cluster {
         node.disk.skip_syncs(self.skip_syncs.get());
         self.network.crash(node.id);
         shutdown.cancel();
-        // Tasks cannot be killed as a process can: they continue without disk and network until they notice.
+        // Unlike a process, tasks cannot be killed: they run on without disk or network until they
+        // notice.
         tokio::spawn(async move {
             for replica in core.replicas.all() {
                 core.replicas.close(replica.shard()).await;
@@ -313,20 +319,17 @@ impl Cluster {
         });
     }
 
-    /// Replaces the disk of a stopped node by an empty one. The node keeps only its id, like a real node, whose id is
-    /// in a file beside its store.
+    /// Replaces a stopped node's disk with an empty one. The node keeps only its id, like a real
+    /// node, whose id is in a file next to its store.
     pub(super) fn wipe(&self, index: usize) {
         let node = &mut self.nodes.borrow_mut()[index];
-        assert!(
-            node.running.is_none(),
-            "only a node that is down loses its disk"
-        );
+        assert!(node.running.is_none(), "only a stopped node can be wiped");
         node.disk = MemoryStore::new();
         node.disk.skip_syncs(self.skip_syncs.get());
         node.store_id += 1;
     }
 
-    /// Starts a node with what is on its disk, unless it runs.
+    /// Starts a node from its disk, unless it is already running.
     pub(super) async fn power_on(&self, index: usize) {
         if self.is_up(index) {
             return;
@@ -348,10 +351,10 @@ impl Cluster {
         };
         let shutdown = CancellationToken::new();
         let config = config(id);
-        let cached = value::get(&disk, &Key::ClusterCache).expect("this row is never damaged");
+        let cached = value::get(&disk, &Key::ClusterCache).expect("this row is never corrupted");
         let cluster: ClusterState =
             cached.unwrap_or_else(|| roost_state::placement::initial_state(&self.plan));
-        let placement = Placement::from_state(&cluster).expect("the plan is our own");
+        let placement = Placement::from_state(&cluster).expect("the placement is valid");
         let store: Arc<dyn Store> = Arc::new(InstrumentedStore {
             disk,
             truncations: Arc::clone(&self.truncations),
@@ -369,7 +372,7 @@ impl Cluster {
             request_timeout: REQUEST_TIMEOUT,
             store,
             syncer,
-            sync_counts: Arc::new(sync_counts.expect("this row is never damaged")),
+            sync_counts: Arc::new(sync_counts.expect("this row is never corrupted")),
             blobs: Arc::new(Blobs::new("/nonexistent/media".into())),
             wall_clock: wall,
             health: Health::default(),
@@ -381,7 +384,7 @@ impl Cluster {
         });
         let links = self.network.links(id, shutdown.clone());
         let core = Core::build(Arc::clone(&context), links, self.plan.clone()).await;
-        let core = core.expect("what a crash leaves can be opened");
+        let core = core.expect("the store opens after a crash");
         context.health.set_joined();
         let heartbeat_task = send_heartbeats(Arc::clone(&core.replicas));
         let purge_task = purge_logs(Arc::clone(&core.replicas));
@@ -399,7 +402,7 @@ impl Cluster {
         })
     }
 
-    /// Shows the state of every replica to the observer.
+    /// Passes every replica's state to the observer.
     pub(super) fn observe(&self) {
         let mut observer = self.observer.borrow_mut();
         for node in &*self.nodes.borrow() {
@@ -411,7 +414,7 @@ impl Cluster {
         }
     }
 
-    /// Number of placed replicas that are not in the founding plan.
+    /// Returns the number of placed replicas that are not in the bootstrap plan.
     pub(super) fn replaced_count(&self) -> u64 {
         let first_new_id = self.plan.next_replica;
         let latest = self.latest_placement();
@@ -423,12 +426,12 @@ impl Cluster {
         ids.iter().filter(|id| id.0 >= first_new_id).count() as u64
     }
 
-    /// Whether every node runs, and every placed replica exists and needs no replacement.
+    /// Whether every node is running, and every placed replica exists and needs no replacement.
     pub(super) fn is_healthy(&self) -> bool {
         self.health_problems().is_empty()
     }
 
-    /// What the cluster lacks to be whole.
+    /// Lists the reasons why the cluster is not healthy.
     pub(super) fn health_problems(&self) -> Vec<String> {
         let nodes = self.nodes.borrow();
         let mut problems = Vec::new();
@@ -439,7 +442,7 @@ impl Cluster {
                 .filter_map(Result::ok)
             {
                 let local: LocalReplica =
-                    value::decode("a replica", &key, bytes).expect("this row is never damaged");
+                    value::decode("a replica", &key, bytes).expect("this row is never corrupted");
                 if matches!(local.state(), ReplicaState::Failed | ReplicaState::Lost) {
                     problems.push(format!("node {index} has {local:?}"));
                 }
@@ -450,7 +453,7 @@ impl Cluster {
             };
             let placement = running.core.router.placement();
             if placement.epoch == 0 {
-                problems.push(format!("node {index} knows no placement"));
+                problems.push(format!("node {index} has no placement"));
             }
             for replica_move in placement.moves() {
                 problems.push(format!("node {index} sees {replica_move:?}"));
@@ -462,7 +465,7 @@ impl Cluster {
                     let actual = actual.map(|replica| replica.id());
                     if actual != Some(*id) {
                         problems.push(format!(
-                            "node {index} has {actual:?} of shard {shard} in place of {id}"
+                            "node {index} has replica {actual:?} of shard {shard} instead of {id}"
                         ));
                     }
                 }
@@ -471,7 +474,7 @@ impl Cluster {
         problems
     }
 
-    /// The newest placement that a running node knows.
+    /// Returns the latest placement known to any running node.
     fn latest_placement(&self) -> Arc<Placement> {
         let nodes = self.nodes.borrow();
         let running = nodes.iter().filter_map(|node| node.running.as_ref());
@@ -481,8 +484,8 @@ impl Cluster {
             .unwrap_or_default()
     }
 
-    /// Compares the replicas of each shard. The result is empty if all have applied the same entries and hold the same
-    /// state.
+    /// Compares the replicas of each shard. The result is empty if all have applied the same
+    /// entries and hold the same state.
     pub(super) fn compare_replicas(&self) -> ReplicaComparison {
         let mut shards: BTreeMap<ShardId, Vec<Arc<Replica>>> = BTreeMap::new();
         for running in self
@@ -503,7 +506,8 @@ impl Cluster {
                 comparison.lagging.push(shard);
                 continue;
             }
-            // A damaged row that no client needs any more is found here. The node then replaces the replica.
+            // This finds corrupt rows that no client reads anymore. The node then replaces the
+            // replica.
             let state = |replica: &Arc<Replica>| {
                 let rows = replica_equality::rows(&replica.view());
                 rows.map_err(|error| replica.handle_read_error(error)).ok()
@@ -535,7 +539,7 @@ impl Cluster {
         shard_agreement::disagreements(&shards.collect::<Vec<_>>())
     }
 
-    /// Everything on a node's disk.
+    /// Calls `visit` for every row on a node's disk.
     pub(super) fn dump(&self, index: usize, mut visit: impl FnMut(&[u8], &[u8])) {
         let disk = self.nodes.borrow()[index].disk.clone();
         for column in [Column::Node, Column::Log, Column::State] {
@@ -549,15 +553,15 @@ impl Cluster {
 /// Shards whose replicas are not equal.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaComparison {
-    /// The replicas have not all applied the same entries yet.
+    /// Shards whose replicas have not all applied the same entries yet.
     pub(super) lagging: Vec<ShardId>,
-    /// The replicas have applied the same entries, and their states differ.
+    /// Shards whose replicas have applied the same entries but hold different states.
     pub(super) diverged: Vec<ShardId>,
 }
 
-/// All keys of a column.
+/// Returns a range that covers all keys of a column.
 fn all_keys() -> std::ops::Range<bytes::Bytes> {
-    // Replica ids and kinds are small numbers, so every key is lower than this end.
+    // Replica ids and kinds are small numbers, so every key sorts below this end.
     bytes::Bytes::new()..bytes::Bytes::from_static(&[u8::MAX; 9])
 }
 
@@ -574,14 +578,14 @@ fn record(id: NodeId) -> NodeRecord {
 fn config(id: NodeId) -> Config {
     let mut config = Config {
         name: id.to_string(),
-        // This directory does not exist, and is not created.
+        // This directory does not exist and is never created.
         data_dir: PathBuf::from("/nonexistent/simulated"),
         ..Config::default()
     };
     config.cluster.shards = SHARDS;
     config.cluster.replace_after_ms = REPLACE_AFTER.as_millis() as u64;
     config.queue.body_bytes_max = BODY_BYTES_MAX as u64;
-    // Half as many heartbeats as usual: they are most of the work of a quiet cluster.
+    // Halve the heartbeat rate, because heartbeats are most of an idle cluster's work.
     config.raft.election_timeout_ms = 400;
     config
 }
@@ -601,7 +605,7 @@ async fn purge_logs(replicas: Arc<Replicas>) {
                 age_max: PURGE_INTERVAL * 2,
                 bytes_max: 64 * 1024,
             };
-            // Errors are ignored: a node that loses its disk meanwhile ends anyway.
+            // Ignore errors, since a node that loses its disk in the meantime exits anyway.
             drop(replica.group().enforce_retention(retention).await);
         }
     }

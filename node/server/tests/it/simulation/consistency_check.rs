@@ -1,4 +1,4 @@
-//! Replicas whose states differ, although all their rows have right checksums.
+//! Replicas whose states diverge even though all their rows have valid checksums.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,9 @@ use super::{plan, run};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Goal: a replica that differs from two equal ones is replaced, be it leader or follower, and no other is. Where all three differ, none is.
-/// Method: each node gets an invented row in another shard, and all get different ones in the last shard.
+/// A replica that differs from two equal ones is replaced, whether leader or follower, and no other
+/// replica is. If all three differ, none is replaced. One replica in each of three shards gets an
+/// injected row, and every replica of the last shard gets a different one.
 #[test]
 fn only_replica_diverging_from_majority_is_replaced() {
     run::runtime().block_on(async {

@@ -1,4 +1,4 @@
-//! The node's own counters, for one run in one thread.
+//! Captures the nodes' counter metrics for one single-threaded run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use parking_lot::Mutex;
 
-/// Collects counters by name, over all labels. Other metrics are ignored.
+/// Collects counters by name, summed over all labels. Other metrics are ignored.
 #[derive(Default)]
 pub(super) struct Counters(Mutex<BTreeMap<String, Arc<AtomicU64>>>);
 

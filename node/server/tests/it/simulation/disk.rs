@@ -1,4 +1,4 @@
-//! A node's disk in memory, which counts truncations of logs.
+//! An in-memory disk that counts log truncations.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,15 +9,16 @@ use roost_state::storage::keys::Key;
 use roost_state::storage::memory::MemoryStore;
 use roost_state::storage::{Batch, Column, Error, Op, PurgeStats, Read, Rows, Store, StoreUsage};
 
-/// See the module. Each start of a node gets a new one, over the same disk.
+/// Wraps a node's disk. Each start of the node creates a new wrapper around the same disk.
 pub(super) struct InstrumentedStore {
     pub(super) disk: MemoryStore,
-    /// Counted over all nodes.
+    /// Total across all nodes.
     pub(super) truncations: Arc<AtomicU64>,
 }
 
 impl InstrumentedStore {
-    /// Whether an operation removes entries from the end of a log. A purge removes them from the start.
+    /// Whether an operation removes entries from the end of a log. A purge removes them from the
+    /// start.
     fn is_truncation(&self, op: &Op) -> bool {
         let Op::DeleteRange(Column::Log, range) = op else {
             return false;

@@ -1,4 +1,4 @@
-//! A node that has lost its disk, in a cluster without other faults.
+//! A node that loses its disk in an otherwise healthy cluster.
 
 use std::time::Duration;
 
@@ -8,14 +8,15 @@ use super::cluster::NODES;
 use super::scenario::Scenario;
 use super::{plan, run};
 
-/// Time from the node's start until it has a replica of every shard again.
+/// Time allowed from the node's start until it has a replica of every shard again.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(6);
-/// The same for a new cluster.
+/// Time allowed for a new cluster to become healthy.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Goal: the new replicas of the node exist as soon as they are ordered, not when the node next reads the placement by
-/// chance. Method: in virtual time, for each node in turn, because it matters where the meta shard's leader is.
+/// A node opens its new replicas as soon as they are assigned, not whenever it next happens to read
+/// the placement. Each node is wiped in turn, because the location of the meta shard's leader
+/// matters.
 #[test]
 fn wiped_node_regains_replicas_within_seconds() {
     run::runtime().block_on(async {
@@ -27,7 +28,7 @@ fn wiped_node_regains_replicas_within_seconds() {
             }
         };
         let bootstrapped = timeout(BOOTSTRAP_TIMEOUT, wait_until_healthy()).await;
-        bootstrapped.expect("a new cluster lacks nothing");
+        bootstrapped.expect("a new cluster becomes healthy");
         for number in 0..NODES {
             cluster.crash(number, 0);
             cluster.wipe(number);

@@ -1,4 +1,4 @@
-//! Leaders that die while a message of a group is on its way to the members.
+//! Leaders that crash during the fan-out of a group message.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -9,17 +9,19 @@ use super::group::GroupWorkload;
 use super::scenario::Scenario;
 use super::{plan, run};
 
-/// Messages of each writer.
+/// Number of messages per writer.
 const MESSAGES: usize = 40;
-/// How much later each leader dies than the one before.
+/// Amount by which each crash is delayed beyond the previous one.
 const DELAY_STEP: Duration = Duration::from_millis(2);
-/// After so many steps it begins anew. By then the last member has acknowledged the message, if no node is down.
+/// Number of steps after which the delay wraps around. By then, the last member has acknowledged
+/// the message if no node is down.
 const DELAY_STEPS: u32 = 30;
-/// How long a node is down. Meanwhile others take its place.
+/// Time that a crashed node stays down while others take over.
 const DOWNTIME: Duration = Duration::from_millis(800);
 
-/// Goal: each member gets each message once, and in the same order, whichever leader dies on the way. Method: the leader of the
-/// group's shard or of a member's loses its power a little later after each message.
+/// Every member receives every message once and in the same order, whichever leader crashes during
+/// the fan-out. After each message, the leader of the group's shard or of a member's shard loses
+/// power, slightly later each time.
 #[test]
 fn fan_out_survives_leader_crash_at_each_step() {
     run::runtime().block_on(async {

@@ -1,8 +1,8 @@
-//! The faults of a run: power losses, cuts, broken links, a wiped disk, flipped bits, a wrong clock. They come one
-//! after the other, and sometimes together.
+//! Fault injection: power losses, partitions, link resets, a wiped disk, bit flips and clock skew.
+//! Faults mostly occur one at a time, but sometimes overlap.
 //!
-//! One node of each seed has the bad disk. All damage happens on it, so that a majority of every shard stays intact.
-//! Only one clock at a time is wrong by more than clocks may be.
+//! For each seed, one node has the bad disk. All corruption happens there, so that a majority of
+//! every shard stays intact. At most one clock at a time exceeds the allowed skew.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ use super::run::FaultBias;
 use super::scenario::Scenario;
 
 const FAULTS: usize = 12;
-/// Minimum number of crashes. More faults follow until it is reached.
+/// Minimum number of crashes. Faults continue until it is reached.
 const CRASHES_MIN: u64 = 6;
-/// Share of the faults that follow the plan's slant, if it has one.
+/// Fraction of faults that follow the plan's bias, if it has one.
 const BIAS_PROBABILITY: f64 = 0.7;
-/// Share of the chunks of snapshots in which a bit flips on the way.
+/// Fraction of snapshot chunks that have a bit flipped in transit.
 const CHUNK_CORRUPTION_PROBABILITY: f64 = 0.2;
-/// Time limit for the meta shard to order or withdraw a move.
+/// Timeout for the meta shard to start or cancel a move.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Errors of a wrong clock, milliseconds: minutes, or years.
+/// Clock skews to inject, in milliseconds: minutes or years.
 const CLOCK_SKEWS_MS: [i64; 4] = [600_000, 315_360_000_000, 315_360_000_000, -315_360_000_000];
 
 /// Injects all faults, and leaves the cluster running and connected.
@@ -37,7 +37,7 @@ pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
         crashes: 0,
     };
     if scenario.fault_bias == FaultBias::Moved {
-        let router = scenario.cluster.router(0).expect("all nodes run");
+        let router = scenario.cluster.router(0).expect("all nodes are running");
         scenario.cluster.add_node(&router).await;
         injector.record_fault("a node joins".to_owned());
     }
@@ -90,7 +90,7 @@ impl FaultInjector<'_> {
         self.restart(node).await;
     }
 
-    /// Power loss of every node at once.
+    /// Cuts power to all nodes at once.
     async fn crash_all(&mut self, rng: &mut StdRng) {
         for node in 0..self.scenario.cluster.size() {
             self.crash(rng, node);
@@ -101,26 +101,26 @@ impl FaultInjector<'_> {
         }
     }
 
-    /// Cuts one direction of one link. Sometimes a node crashes meanwhile.
+    /// Blocks one direction of one link. Sometimes a node also crashes during the partition.
     async fn partition_one_way(&mut self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
         let (from, to) = random_pair(rng);
-        self.record_fault(format!("nothing passes from {from} to {to}"));
+        self.record_fault(format!("traffic from {from} to {to} is blocked"));
         self.scenario.count_event("cut");
         cluster.network.block(cluster.id(from), cluster.id(to));
         sleep(Duration::from_millis(rng.random_range(100..4_000))).await;
         if rng.random_bool(0.3) {
             self.crash_one(rng).await;
         }
-        self.record_fault("cuts end".to_owned());
+        self.record_fault("the partition heals".to_owned());
         cluster.network.heal();
     }
 
-    /// Cuts a node off from the other nodes.
+    /// Partitions a node from all other nodes.
     async fn isolate(&mut self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
         let node = rng.random_range(0..NODES);
-        self.record_fault(format!("{node} is alone"));
+        self.record_fault(format!("{node} is isolated"));
         self.scenario.count_event("cut");
         for other in (0..cluster.size()).filter(|other| *other != node) {
             cluster
@@ -130,11 +130,12 @@ impl FaultInjector<'_> {
         self.scenario.isolated_node.set(Some(node));
         sleep(Duration::from_millis(rng.random_range(500..6_000))).await;
         self.scenario.isolated_node.set(None);
-        self.record_fault("cuts end".to_owned());
+        self.record_fault("the partition heals".to_owned());
         cluster.network.heal();
     }
 
-    /// Cuts one node off until the other two have a leader. Then one of these restarts and reaches only the first node.
+    /// Isolates one node until the other two elect a leader. One of those two then restarts, and
+    /// can reach only the first node.
     async fn restart_between_leaders(&mut self, rng: &mut StdRng) {
         let network = &self.scenario.cluster.network;
         let [former, voter, leader] = self.shuffled_nodes(rng);
@@ -144,22 +145,22 @@ impl FaultInjector<'_> {
                 network.partition(cluster.id(node), cluster.id(other));
             }
         };
-        self.record_fault(format!("{former} is alone"));
+        self.record_fault(format!("{former} is isolated"));
         self.scenario.count_event("cut");
         isolate(former);
         sleep(Duration::from_millis(rng.random_range(1_500..3_000))).await;
         self.crash(rng, voter);
         network.heal();
-        self.record_fault(format!("{leader} is alone"));
+        self.record_fault(format!("{leader} is isolated"));
         isolate(leader);
         self.restart(voter).await;
         sleep(Duration::from_millis(rng.random_range(1_500..3_000))).await;
-        self.record_fault("cuts end".to_owned());
+        self.record_fault("the partition heals".to_owned());
         network.heal();
     }
 
-    /// One node is down while messages are accepted. Another node then loses its disk, and for a while only these two
-    /// run.
+    /// Keeps one node down while messages are accepted. Another node then loses its disk, and for a
+    /// while only these two are running.
     async fn wipe_with_stale_peer(&mut self, rng: &mut StdRng) {
         if !self.scenario.cluster.is_healthy() {
             return self.crash_one(rng).await;
@@ -181,8 +182,8 @@ impl FaultInjector<'_> {
         self.restart(leader).await;
     }
 
-    /// Moves a replica to the node that has none of its shard. Often a node crashes meanwhile, and sometimes the move is
-    /// withdrawn.
+    /// Moves a replica to the node that has no replica of its shard. Often a node crashes during
+    /// the move, and sometimes the move is cancelled.
     async fn move_replica(&mut self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
         let shard = match rng.random_range(0..=SHARDS) {
@@ -209,12 +210,12 @@ impl FaultInjector<'_> {
             self.restart(node).await;
         }
         if rng.random_bool(0.2) {
-            self.record_fault(format!("the move to replica {} is withdrawn", started.to));
+            self.record_fault(format!("the move to replica {} is cancelled", started.to));
             let command = command::Command::CancelMove(CancelMove {
                 shard: shard.0,
                 to: started.to,
             });
-            // Without an answer the move may go on, which is as good for this test.
+            // On failure, the move may continue, which is fine for this test.
             let _ = router.propose(ShardId::META, command, MOVE_TIMEOUT).await;
         }
         sleep(Duration::from_millis(rng.random_range(500..4_000))).await;
@@ -223,7 +224,7 @@ impl FaultInjector<'_> {
         }
     }
 
-    /// All founding nodes, in random order.
+    /// Returns the bootstrap nodes in random order.
     fn shuffled_nodes(&self, rng: &mut StdRng) -> [usize; NODES] {
         let mut nodes = std::array::from_fn(|node| node);
         nodes.shuffle(rng);
@@ -233,11 +234,11 @@ impl FaultInjector<'_> {
     fn reset_links(&self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
         let (a, b) = random_pair(rng);
-        self.record_fault(format!("links between {a} and {b} break"));
+        self.record_fault(format!("links between {a} and {b} are reset"));
         cluster.network.reset(cluster.id(a), cluster.id(b));
     }
 
-    /// One clock is wrong for a while. Its node may lead, or be elected meanwhile.
+    /// Skews one clock for a while. Its node may be a leader, or become one in the meantime.
     async fn skew_clock(&mut self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
         let node = rng.random_range(0..NODES);
@@ -253,7 +254,7 @@ impl FaultInjector<'_> {
         cluster.shift_clock(node, -by_ms);
     }
 
-    /// Replaces the bad disk by an empty one.
+    /// Replaces the bad disk with an empty one.
     async fn wipe(&mut self, rng: &mut StdRng) {
         if !self.scenario.cluster.is_healthy() {
             return;
@@ -267,7 +268,7 @@ impl FaultInjector<'_> {
         self.restart(node).await;
     }
 
-    /// Flips a bit of a queued entry on the bad disk.
+    /// Flips a bit in a queue entry on the bad disk.
     fn flip_bit(&self, rng: &mut StdRng) {
         let keys = self.scenario.cluster.entry_keys(self.bad_disk);
         if keys.is_empty() {
@@ -296,7 +297,7 @@ impl FaultInjector<'_> {
 
     async fn restart(&self, node: usize) {
         self.scenario.cluster.power_on(node).await;
-        self.record_fault(format!("{node} is back"));
+        self.record_fault(format!("{node} restarted"));
     }
 
     fn record_fault(&self, description: String) {

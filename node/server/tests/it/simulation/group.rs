@@ -1,4 +1,5 @@
-//! A group under the same faults as everything else: three people write in it, and a fourth one comes and goes.
+//! A group workload under the same faults as everything else: three users write to the group while
+//! a fourth repeatedly joins and leaves.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::client::{self, Account, ClientConnection, to_message_ref};
 use super::scenario::Scenario;
 
-/// The people. The last one comes and goes.
+/// The group's users. The last one is the guest, who repeatedly joins and leaves.
 pub(super) const MEMBERS: [&str; 4] = [
     "+4915100000011",
     "+4915100000012",
@@ -28,30 +29,32 @@ pub(super) const MEMBERS: [&str; 4] = [
     "+4915100000014",
 ];
 const GROUP: &str = "group.simulated";
-/// The body of the last messages of the first two writers. Nobody gets his own messages, so that one would not be enough.
+/// Body of the final message from each of the first two writers. One would not be enough, because
+/// users do not receive their own messages.
 const END_MARKER: &[u8] = b"end";
-/// Time limit for a change of the group, before it is repeated.
+/// Timeout after which a group change is retried.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A session that brings no answer for this long is given up.
+/// A session that delivers no response for this long is abandoned.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// Time between two looks at what the others do.
+/// Interval for polling the other participants' progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The group and its people.
+/// The group and its members.
 pub(super) struct GroupWorkload<'a> {
     scenario: &'a Scenario,
     members: Vec<Account>,
     group: Group,
-    /// Writers who have more to say, and the guest as long as he comes and goes.
+    /// Number of writers with messages left to send, plus the guest while still joining and
+    /// leaving.
     active: Cell<usize>,
-    /// Messages that each writer writes.
+    /// Number of messages that each writer sends.
     messages_per_writer: usize,
-    /// Messages that were sent so far, some of them several times.
+    /// Number of messages sent so far, including resends.
     pub(super) sent: Cell<usize>,
 }
 
 impl<'a> GroupWorkload<'a> {
-    /// Creates the group, while all nodes run.
+    /// Creates the group. All nodes must be running.
     pub(super) async fn new(scenario: &'a Scenario, messages: usize) -> Self {
         let members = scenario.group_members.clone();
         let users = MEMBERS.map(str::to_owned);
@@ -76,15 +79,19 @@ impl<'a> GroupWorkload<'a> {
         workload
     }
 
-    /// The shard of the group, and those of its writers.
+    /// Returns the shards of the group and of its writers.
     pub(super) fn shards(&self) -> Vec<ShardId> {
-        let router = self.scenario.cluster.router(0).expect("it runs");
+        let router = self
+            .scenario
+            .cluster
+            .router(0)
+            .expect("the node is running");
         let users = [&self.group.address].into_iter().chain(&self.group.writers);
         let shard = |user: &String| router.shard_of(&UserId::parse(user).expect("a valid name"));
         users.map(shard).collect()
     }
 
-    /// Lets everybody write, listen, come and go. Then compares what they have heard.
+    /// Runs all participants, then compares what they received.
     pub(super) async fn run(&self) {
         let members = self.members.iter().zip(0u64..);
         let members = members.map(|(account, number)| self.run_member(account, number));
@@ -95,10 +102,10 @@ impl<'a> GroupWorkload<'a> {
             sent.extend(participant.sent);
             logs.push(participant.log);
         }
-        let guest = logs.pop().expect("he is the last");
+        let guest = logs.pop().expect("the guest is last");
         match self.group.check(&sent, &logs, &guest) {
             Ok(_) if self.scenario.is_past_deadline() => {
-                self.report_violation("the members have not heard everything")
+                self.report_violation("the members did not receive all messages")
             }
             Ok(changes) => {
                 self.scenario
@@ -141,7 +148,8 @@ impl<'a> GroupWorkload<'a> {
         participant
     }
 
-    /// Lets the guest come and go as long as the others write. In the end he is a member.
+    /// Repeatedly adds and removes the guest while the others are writing. The guest ends up as a
+    /// member.
     async fn toggle_guest(&self) {
         let (mut rng, mut is_member) = (self.scenario.rng(4, 0), false);
         while !self.scenario.is_past_deadline() && (self.active.get() > 1 || !is_member) {
@@ -169,7 +177,7 @@ impl<'a> GroupWorkload<'a> {
         self.active.set(self.active.get() - 1);
     }
 
-    /// Whether the group has taken the change.
+    /// Proposes a change, and returns whether the group applied it.
     async fn propose(&self, node: usize, action: Action) -> bool {
         let Some(router) = self.scenario.cluster.router(node) else {
             return false;
@@ -185,23 +193,23 @@ impl<'a> GroupWorkload<'a> {
     }
 }
 
-/// A member with one device, which listens and writes on the same session.
+/// A member with one device, which receives and sends on the same session.
 struct Participant<'a> {
     workload: &'a GroupWorkload<'a>,
     account: &'a Account,
     rng: StdRng,
     log: Log,
-    /// Ids of his accepted messages, by their places.
+    /// Ids of this member's accepted messages, by seq.
     sent: BTreeMap<u64, String>,
-    /// What he has received, over all sessions.
+    /// Cursor of the last entry received, across all sessions.
     cursor: Option<Cursor>,
-    /// Messages that he has not begun to send.
+    /// Number of messages left to send.
     remaining: usize,
-    /// The message without an answer. It is sent again under the same id.
+    /// The message awaiting a response. It is resent with the same id.
     pending: Option<Send>,
-    /// He still has to say that it is the end.
+    /// Whether this member has yet to send the end marker.
     must_send_end: bool,
-    /// Last messages of others that he waits for.
+    /// Number of end markers still expected from others.
     ends_awaited: usize,
 }
 
@@ -265,7 +273,8 @@ impl Participant<'_> {
         }
     }
 
-    /// Sends the next message, or the one without an answer again. False if there is nothing to say.
+    /// Sends the next message, or resends the pending one. Returns false if there is nothing to
+    /// send.
     fn send_next(
         &mut self,
         conn: &ClientConnection,
@@ -299,7 +308,7 @@ impl Participant<'_> {
         true
     }
 
-    /// False if the message must be sent again.
+    /// Returns false if the message must be resent.
     fn handle_send_response(&mut self, response: &SendResponse) -> bool {
         if response.error.as_ref().is_some_and(|error| error.retryable) {
             return false;

@@ -1,5 +1,6 @@
-//! A scene whose instructions are counted (docs/PERFORMANCE.md). Messages take the whole path from a client of one node
-//! to a client of another, and receipts come back. The cluster has no faults.
+//! A benchmark that is measured in instructions (docs/PERFORMANCE.md). Messages travel the full
+//! path from a client of one node to a client of another, and receipts travel back. No faults are
+//! injected.
 
 use roost_proto::v1::client_frame::Frame as ToServer;
 use roost_proto::v1::server_frame::Frame as FromServer;
@@ -10,7 +11,7 @@ use super::scenario::Scenario;
 use super::{plan, run};
 
 const MESSAGES: u64 = 512;
-/// Messages that wait for their answers at the same time.
+/// Maximum number of sends awaiting a response.
 const IN_FLIGHT_MAX: u64 = 32;
 
 #[test]
@@ -31,13 +32,13 @@ fn end_to_end_delivery() {
     });
 }
 
-/// As in the node's own tests.
+/// Marks the code to measure, like the function of the same name in the node's unit tests.
 #[inline(never)]
 fn count_instructions<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Opens a session that receives. Returns it with the node's time.
+/// Opens an attached session. Returns it with the node's time.
 pub(super) async fn connect(
     scenario: &Scenario,
     node: usize,
@@ -48,14 +49,14 @@ pub(super) async fn connect(
             attach: Some(Attach::default()),
             ..Hello::default()
         };
-        // The node rejects the session while there is no leader yet.
+        // The node rejects the session until there is a leader.
         if let Some((conn, welcome)) = client::connect(scenario, node, account, hello).await {
             return (conn, welcome.server_time_ms);
         }
     }
 }
 
-/// The message at this position of its conversation.
+/// Returns the message at `position` in its conversation.
 pub(super) fn message(to: &str, position: u64, now_ms: u64) -> ToServer {
     ToServer::Send(Send {
         id: format!("m{position}"),
@@ -85,7 +86,7 @@ async fn send_all(conn: &mut ClientConnection, to: &str, now_ms: u64) {
                 }
             }
             Some(FromServer::Receipts(receipts)) => {
-                let last = receipts.receipts.last().expect("there are some");
+                let last = receipts.receipts.last().expect("the batch is not empty");
                 delivered = last.up_to_seq;
                 let revision = last.revision;
                 conn.send_frame(ToServer::ReceiptAck(ReceiptAck { revision }));
@@ -95,7 +96,7 @@ async fn send_all(conn: &mut ClientConnection, to: &str, now_ms: u64) {
     }
 }
 
-/// Receives and acknowledges.
+/// Receives and acknowledges all messages.
 async fn receive_all(conn: &mut ClientConnection) {
     let mut acked = 0;
     while acked < MESSAGES {
@@ -103,13 +104,15 @@ async fn receive_all(conn: &mut ClientConnection) {
             Some(FromServer::Entries(entries)) => {
                 let cursor = Cursor {
                     incarnation: entries.incarnation,
-                    seq: entries.entries.last().expect("there are some").seq,
+                    seq: entries.entries.last().expect("the batch is not empty").seq,
                 };
                 conn.send_frame(ToServer::Ack(Ack {
                     cursor: Some(cursor),
                 }));
             }
-            Some(FromServer::Ack(response)) => acked = response.cursor.expect("it is sound").seq,
+            Some(FromServer::Ack(response)) => {
+                acked = response.cursor.expect("the ack succeeded").seq
+            }
             other => panic!("unexpected {other:?}"),
         }
     }

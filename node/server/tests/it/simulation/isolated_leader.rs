@@ -1,4 +1,4 @@
-//! A leader that is cut off from its followers, while callers keep asking it.
+//! A leader that is partitioned from its followers while callers keep sending it requests.
 
 use std::time::Duration;
 
@@ -12,20 +12,20 @@ use super::plan;
 use super::scenario::Scenario;
 
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// How long the leader is cut off: many times as long as a proposal may take.
+/// Duration of the partition, many times the timeout of a proposal.
 const ISOLATION_TIME: Duration = Duration::from_secs(100);
-/// How long a caller waits before it asks again.
+/// Time that a caller waits before retrying.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Goal: the log of a leader without a majority does not grow, because such a log cannot be purged. Found with retried
-/// batches: up to 17 GiB a day for each shard. Method: callers keep asking the node that is cut off.
+/// The log of a leader without a majority must not grow, because it cannot be purged. Regression
+/// test: retried batches added up to 17 GiB per shard per day.
 #[test]
 fn leader_log_does_not_grow_without_quorum() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
-        .expect("a runtime of one thread needs nothing");
+        .expect("the runtime builds");
     runtime.block_on(async {
         let scenario = Scenario::new(plan(1)).await;
         let cluster = &scenario.cluster;
@@ -47,7 +47,7 @@ fn leader_log_does_not_grow_without_quorum() {
         let before = lengths();
         let isolated_until = Instant::now() + ISOLATION_TIME;
         let callers = leaders.iter().map(async |(node, shard)| {
-            let router = cluster.router(*node).expect("it runs");
+            let router = cluster.router(*node).expect("the node is running");
             while Instant::now() < isolated_until {
                 let response = router.propose(*shard, message(), REQUEST_TIMEOUT).await;
                 assert!(response.is_err(), "{response:?}");
@@ -55,7 +55,7 @@ fn leader_log_does_not_grow_without_quorum() {
         });
         join_all(callers).await;
         for (before, after) in before.into_iter().zip(lengths()) {
-            // The proposal in progress when the links were cut, and one retry.
+            // Allow for the proposal that was in flight when the partition began, and one retry.
             assert!(
                 after <= before.map(|before| before + 2),
                 "{before:?}, {after:?}"
@@ -63,7 +63,7 @@ fn leader_log_does_not_grow_without_quorum() {
         }
         cluster.network.heal();
         let requests = leaders.iter().map(async |(node, shard)| {
-            let router = cluster.router(*node).expect("it runs");
+            let router = cluster.router(*node).expect("the node is running");
             let response = router.propose(*shard, message(), REQUEST_TIMEOUT).await;
             assert!(response.is_ok(), "{response:?}");
         });

@@ -1,4 +1,4 @@
-//! A client that returns to a long queue, in a cluster without faults.
+//! A client that reconnects to a long queue, in a cluster without faults.
 
 use std::time::Duration;
 
@@ -11,16 +11,17 @@ use super::instruction_counts::{connect, message};
 use super::scenario::Scenario;
 use super::{plan, run};
 
-/// Many times the window of a session here.
+/// Many times the session window used here.
 const MESSAGES: u64 = 1_000;
-/// Messages that wait for their answers at the same time.
+/// Maximum number of sends awaiting a response.
 const IN_FLIGHT_MAX: u64 = 100;
-/// Time-out for all messages. They take a third of it, and with a pause for each window ten times as long.
+/// Timeout for receiving all messages. They need a third of it, but would take ten times as long
+/// with a pause per window.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Goal: a long queue arrives as fast as the client takes it, and no step on the way delays entries to gather more.
-/// Method: in virtual time, a client sends its next acknowledgement when the last one is answered, as the client
-/// library does.
+/// A long queue is delivered as fast as the client consumes it, and no stage delays entries to
+/// batch them. Like the client library, the client sends its next ack once the previous one is
+/// confirmed.
 #[test]
 fn long_queue_drains_without_pauses() {
     run::runtime().block_on(async {
@@ -45,10 +46,10 @@ fn long_queue_drains_without_pauses() {
             while acked < MESSAGES {
                 match receiver.next_frame().await {
                     Some(FromServer::Entries(entries)) => {
-                        received = entries.entries.last().expect("there are some").seq;
+                        received = entries.entries.last().expect("the batch is not empty").seq;
                     }
                     Some(FromServer::Ack(response)) => {
-                        acked = response.cursor.expect("it is sound").seq
+                        acked = response.cursor.expect("the ack succeeded").seq
                     }
                     other => panic!("unexpected {other:?}"),
                 }

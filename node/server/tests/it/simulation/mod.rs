@@ -1,17 +1,20 @@
-//! A small but complete cluster in one thread, on tokio's paused clock: three nodes, four shards and the meta shard.
-//! Each node has its real core (replicas, Raft, router, outbox pump, sessions, controller, supervisor), over a network
-//! in memory and a disk in memory that loses unsynced writes. Users send, receive, leave and return, while nodes lose
-//! power and disks, clocks are wrong and links are cut. Others write to a group that people join and leave. In some runs a fourth
-//! node joins, and replicas move. Then the checker for real clusters checks the history, and the replicas of each shard must hold
-//! the same state. Shards must agree on the facts that two of them hold.
+//! A small but complete cluster on one thread and tokio's paused clock: three nodes, four shards
+//! and the meta shard. Each node runs its real core (replicas, Raft, router, outbox relay,
+//! sessions, controller, supervisor) on an in-memory network and an in-memory disk that loses
+//! unsynced writes. Users send, receive, disconnect and reconnect while nodes lose power and disks,
+//! clocks are wrong and the network is partitioned. Other users write to a group whose membership
+//! changes. In some runs, a fourth node joins and replicas move. Afterward, the checker used for
+//! real clusters verifies the history, the replicas of each shard must hold the same state, and
+//! shards must agree on the facts that they share.
 //!
-//! Everything follows from the seed, including the random values that tokio and `HashMap` take from the system: each
-//! seed runs in a separate process that replaces them (`child`). One seed gives the same history, and the same bytes on
-//! every disk, each time.
+//! The seed determines everything, including the random values that tokio and `HashMap` get from
+//! the OS: each seed runs in a separate process that overrides them (`subprocess`). A seed always
+//! produces the same history and the same bytes on every disk.
 //!
-//! Left to tests with real processes: RocksDB, gRPC, real clocks, syncs of a real disk, threads.
+//! Covered only by tests with real processes: RocksDB, gRPC, real clocks, real disk syncs and
+//! threads.
 //!
-//! `ROOST_SIMULATION_SEEDS=17` or `=100-200` runs other seeds than the usual ones.
+//! Set `ROOST_SIMULATION_SEEDS=17` or `=100-200` to override the default seeds.
 
 mod client;
 mod cluster;
@@ -44,14 +47,14 @@ use std::time::Instant;
 
 use run::{FaultBias, Plan, RunResult};
 
-/// Seeds of a quick run; `cargo xtask test` takes more.
+/// Seeds for a quick run. `cargo xtask test` runs more.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
-/// The minimum that each seed must reach, so that a passing run means something.
+/// Minimums that each seed must reach for a passing run to be meaningful.
 const ACCEPTED_MIN: u64 = 200;
 const CRASHES_MIN: u64 = 5;
-/// Virtual time after which clients give up, seconds.
+/// Virtual time after which clients give up, in seconds.
 const CLIENT_TIMEOUT_S: u64 = 300;
-/// Events that the seeds together must meet.
+/// Events that must each occur in at least one seed.
 const REQUIRED_EVENTS: [&str; 13] = [
     "election",
     "lost vote",
@@ -68,8 +71,8 @@ const REQUIRED_EVENTS: [&str; 13] = [
     "membership change",
 ];
 
-/// Goal: no accepted message is lost, duplicated, out of order or ticked wrongly, and replicas never differ. Method:
-/// see the module.
+/// No accepted message is lost, duplicated, reordered or given a wrong delivery status, and
+/// replicas never diverge.
 #[test]
 fn every_seed_upholds_all_guarantees() {
     if subprocess::run_if_child() {
@@ -108,30 +111,35 @@ fn every_seed_upholds_all_guarantees() {
         .iter()
         .filter(|event| event_counts.get(**event).is_none_or(|count| *count == 0))
         .collect();
-    // A single seed is run to investigate it, and need not meet everything.
+    // A single seed is run for debugging, and need not cover every event.
     assert!(
         missing.is_empty() || seeds.len() == 1,
-        "these seeds together never met {missing:?}"
+        "no seed covered {missing:?}"
     );
 }
 
-/// Goal: a seed is enough to repeat a run. Method: run it in two processes. The histories and every byte on every disk
-/// are the same, and those of another seed are not.
+/// Running a seed in two processes yields identical histories and disk contents, while another seed
+/// does not.
 #[test]
 fn same_seed_reproduces_same_run() {
     let digest = |seed| subprocess::run_one(plan(seed), None).map(|result| result.digest);
     for seed in [1, 2, 3] {
-        let first = digest(seed).expect("it runs");
+        let first = digest(seed).expect("the run completes");
         assert_eq!(
             Ok(&first),
             digest(seed).as_ref(),
-            "seed {seed} gave another run"
+            "seed {seed} is not reproducible"
         );
-        assert_ne!(Ok(first), digest(seed + 1_000), "the seed matters");
+        assert_ne!(
+            Ok(first),
+            digest(seed + 1_000),
+            "different seeds produced the same run"
+        );
     }
 }
 
-/// Goal: the simulation can fail. Method: disks report syncs that they do not do, until an accepted message is lost.
+/// The simulation can fail: if disks acknowledge syncs without performing them, it detects a lost
+/// message.
 #[test]
 fn detects_disks_that_skip_syncs() {
     let without_syncs = |seed| Plan {
@@ -149,10 +157,13 @@ fn detects_disks_that_skip_syncs() {
             .any(|found| loss_kinds.contains(&found.kind.as_str()));
         !detected
     });
-    assert!(detected, "unsynced writes were lost, and no check noticed");
+    assert!(
+        detected,
+        "unsynced writes were lost, but no check detected it"
+    );
 }
 
-/// The usual plan of a seed.
+/// Returns the default plan for a seed.
 pub(crate) fn plan(seed: u64) -> Plan {
     Plan {
         seed,
@@ -168,7 +179,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
     }
 }
 
-/// What is wrong with a run, and the command that repeats it.
+/// Describes what went wrong in a run, if anything, and how to reproduce it.
 fn describe_failure(result: &RunResult) -> Option<String> {
     let repro_command = format!(
         "again: ROOST_SIMULATION_SEEDS={} cargo test --profile fast -p roost-server --test it simulation::every -- --nocapture",
@@ -181,7 +192,7 @@ fn describe_failure(result: &RunResult) -> Option<String> {
             .map(|found| format!("{}: {}", found.kind, found.what))
             .collect();
         return Some(format!(
-            "seed {}: {} violations; the whole history is in {:?}\n{}\n{}\n{repro_command}",
+            "seed {}: {} violations; the full history is in {:?}\n{}\n{}\n{repro_command}",
             result.seed,
             found.len(),
             result.history,
@@ -192,7 +203,7 @@ fn describe_failure(result: &RunResult) -> Option<String> {
     let crashes = result.seen.get("crash").copied().unwrap_or(0);
     (result.accepted < ACCEPTED_MIN || crashes < CRASHES_MIN).then(|| {
         format!(
-            "seed {} did too little: {} accepted, {crashes} crashes\n{repro_command}",
+            "seed {} had too little activity: {} accepted, {crashes} crashes\n{repro_command}",
             result.seed, result.accepted
         )
     })
@@ -204,7 +215,9 @@ fn seeds() -> Vec<u64> {
     };
     let number = |text: &str| {
         let number = text.trim().parse::<u64>();
-        number.unwrap_or_else(|_| panic!("ROOST_SIMULATION_SEEDS is a seed, or first-last"))
+        number.unwrap_or_else(|_| {
+            panic!("ROOST_SIMULATION_SEEDS must be a seed or a range, first-last")
+        })
     };
     match text.split_once('-') {
         Some((first, last)) => (number(first)..=number(last)).collect(),

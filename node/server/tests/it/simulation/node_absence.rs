@@ -1,4 +1,4 @@
-//! Nodes that are away: which disks the cluster gives up, and which nodes are ready.
+//! Nodes that are down: which disks the cluster declares lost, and which nodes are ready.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::{plan, run};
 const SHARD: ShardId = ShardId(0);
 /// Nodes that join later.
 const NEW_NODES: [usize; 2] = [3, 4];
-/// A node that asks less often counts as gone.
+/// A node that sends join requests less often is considered gone.
 const JOIN_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     assert!(waited.await.is_ok(), "{description}");
 }
 
-/// Moves a replica of the shard to another node. The first node keeps its own.
+/// Moves one of the shard's replicas to another node. The first node keeps its replica.
 async fn move_to(cluster: &Cluster, router: &Router, node: usize) {
     let placement = router.placement();
     let is_old = |host: NodeId| (1..NODES).any(|old| cluster.id(old) == host);
@@ -54,7 +54,8 @@ async fn move_to(cluster: &Cluster, router: &Router, node: usize) {
     .await;
 }
 
-/// An empty disk asks to join with the name and the address of this node. Returns what it waits for.
+/// Requests to join as an empty disk with this node's name and address. Returns the reason it must
+/// wait.
 fn request_join(cluster: &Cluster, router: &Router, node: usize) -> String {
     let former = cluster.id(node).to_string();
     let id = NodeId::from_bytes([node as u8; 16]);
@@ -67,15 +68,18 @@ fn request_join(cluster: &Cluster, router: &Router, node: usize) -> String {
     router.context.join_requests.submit(id, record)
 }
 
-/// Goal: no intact disk is rejected while a shard needs it, and a shard without a majority takes no clients away from others. Found
-/// with two volumes that were not mounted: both disks counted as lost, and a third of the shards had no leader any more. Method:
-/// two of a shard's three nodes are down, and empty disks ask for their places. When one of them is down alone, its place is taken.
+/// An intact disk is not rejected while a shard needs it, and a shard without a majority does not
+/// take clients away from other shards. Regression test: two unmounted volumes were both declared
+/// lost, leaving a third of the shards without a leader.
+///
+/// Two of a shard's three nodes go down, and empty disks request to replace them. A node is
+/// replaced only when it is the only one down.
 #[test]
 fn two_unmounted_disks_are_not_declared_lost() {
     run::runtime().block_on(async {
         let scenario = Scenario::new(plan(1)).await;
         let cluster = &scenario.cluster;
-        let router = cluster.router(1).expect("it runs");
+        let router = cluster.router(1).expect("the node is running");
         for node in NEW_NODES {
             cluster.add_node(&router).await;
             move_to(cluster, &router, node).await;
@@ -84,7 +88,7 @@ fn two_unmounted_disks_are_not_declared_lost() {
         for node in NEW_NODES {
             cluster.crash(node, 0);
         }
-        // After its restart, the last node of the shard hears no leader of it.
+        // After restarting, the shard's last node sees no leader for it.
         cluster.crash(0, 0);
         cluster.power_on(0).await;
         let started = Instant::now();
@@ -99,7 +103,7 @@ fn two_unmounted_disks_are_not_declared_lost() {
             assert!(reason.contains("needs that disk"), "{reason}");
             assert_eq!(state(node), Some(NodeState::Serving));
         }
-        let ready = cluster.router(0).expect("it runs").readiness();
+        let ready = cluster.router(0).expect("the node is running").readiness();
         assert_eq!(ready, Ok(()), "the other shards need this node");
 
         for node in NEW_NODES {
@@ -107,7 +111,7 @@ fn two_unmounted_disks_are_not_declared_lost() {
         }
         wait_until("the shard has a leader", || cluster.leader(SHARD).is_some()).await;
         cluster.crash(NEW_NODES[0], 0);
-        wait_until("the disk is given up", || {
+        wait_until("the disk is declared lost", || {
             request_join(cluster, &router, NEW_NODES[0]);
             state(NEW_NODES[0]) == Some(NodeState::Lost)
         })
@@ -116,13 +120,14 @@ fn two_unmounted_disks_are_not_declared_lost() {
     });
 }
 
-/// Goal: load balancers send no clients to a node that can serve nobody. Method: two of three nodes are down, then back.
+/// A node that can serve no shard is not ready, so load balancers send it no clients. Two of three
+/// nodes go down and then come back.
 #[test]
 fn last_node_is_not_ready_without_quorum() {
     run::runtime().block_on(async {
         let scenario = Scenario::new(plan(1)).await;
         let cluster = &scenario.cluster;
-        let router = cluster.router(0).expect("it runs");
+        let router = cluster.router(0).expect("the node is running");
         let ready = async |ready: bool| {
             let started = Instant::now();
             loop {

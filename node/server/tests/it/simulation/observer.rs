@@ -1,11 +1,11 @@
-//! Watches what replicas report during a run, and notes reports that must never occur.
+//! Monitors the states that replicas report during a run, and records those that must never occur.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::types::ReplicaId;
 use roost_cluster::raft::{Role, State};
 
-/// Looks at every replica repeatedly.
+/// Samples the state of every replica.
 #[derive(Default)]
 pub(super) struct Observer {
     leaderships: BTreeSet<(ReplicaId, u64)>,
@@ -14,9 +14,9 @@ pub(super) struct Observer {
     generations: BTreeMap<ReplicaId, u32>,
     stores: BTreeMap<ReplicaId, u64>,
     pub(super) snapshots: u64,
-    /// Replicas whose term was higher before: they have lost a vote.
+    /// Replicas whose term decreased, which means that they forgot a vote.
     pub(super) term_regressions: BTreeSet<ReplicaId>,
-    /// Replicas that came back on another store.
+    /// Replicas that reappeared on a different store.
     pub(super) reused_ids: BTreeSet<ReplicaId>,
 }
 
@@ -40,12 +40,12 @@ impl Observer {
         self.snapshots += u64::from(state.generation.saturating_sub(previous.unwrap_or(0)));
     }
 
-    /// Number of leaders that were elected.
+    /// Returns the number of leaders elected.
     pub(super) fn elections(&self) -> u64 {
         self.leaderships.len() as u64
     }
 
-    /// Number of candidacies that were lost.
+    /// Returns the number of failed candidacies.
     pub(super) fn lost_elections(&self) -> u64 {
         self.candidacies.difference(&self.leaderships).count() as u64
     }

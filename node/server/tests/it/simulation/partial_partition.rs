@@ -14,26 +14,27 @@ use super::cluster::{Cluster, NODES, SHARDS};
 use super::plan;
 use super::scenario::Scenario;
 
-/// Longer than it takes links to break and leaders to be elected.
+/// Longer than it takes for links to time out and leaders to be elected.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 const LATENCY_LIMIT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Goal: any node serves any shard that has a majority, even if its leader can only be reached through another node.
-/// Found by the fault `bridge` under full load: clients of the wrong node waited for as long as the fault lasted.
+/// Any node can serve any shard that has a majority, even if the leader is reachable only through
+/// another node. Regression test for the `bridge` fault under full load, in which clients of the
+/// wrong node waited for the entire fault.
 #[test]
 fn unreachable_leader_is_reached_through_third_node() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
-        .expect("a runtime of one thread needs nothing");
+        .expect("the runtime builds");
     runtime.block_on(async {
         let scenario = Scenario::new(plan(1)).await;
         let cluster = &scenario.cluster;
         sleep(SETTLE_TIME).await;
         cluster.network.partition(cluster.id(0), cluster.id(1));
-        // Requests in progress when the links are cut are sent again when the links break.
+        // Requests in flight when the partition begins are resent once the links time out.
         for (latency, label) in request_all_shards(cluster).await {
             assert!(
                 latency < Network::BREAK_AFTER + LATENCY_LIMIT,
@@ -44,7 +45,7 @@ fn unreachable_leader_is_reached_through_third_node() {
         let partitioned = (0..SHARDS).filter(|&shard| cluster.leader(ShardId(shard)) != Some(2));
         assert!(
             partitioned.count() > 0,
-            "some are led by a node that another does not see"
+            "no shard's leader is affected by the partition"
         );
         for (latency, label) in request_all_shards(cluster).await {
             assert!(latency < LATENCY_LIMIT, "{label}: {latency:?}");
@@ -52,11 +53,14 @@ fn unreachable_leader_is_reached_through_third_node() {
     });
 }
 
-/// Every node asks every shard, all at once. Returns how long each request took.
+/// Sends a request from every node to every shard concurrently. Returns the latency of each.
 async fn request_all_shards(cluster: &Cluster) -> Vec<(Duration, String)> {
     let pairs = (0..NODES).flat_map(|node| (0..SHARDS).map(move |shard| (node, shard)));
     let pending = pairs.map(async |(node, shard)| {
-        let (router, pending) = (cluster.router(node).expect("it runs"), Instant::now());
+        let (router, pending) = (
+            cluster.router(node).expect("the node is running"),
+            Instant::now(),
+        );
         let response = router
             .propose(ShardId(shard), message(), REQUEST_TIMEOUT)
             .await;
@@ -67,7 +71,7 @@ async fn request_all_shards(cluster: &Cluster) -> Vec<(Duration, String)> {
     join_all(pending).await
 }
 
-/// A message to a user that does not exist. The shard's leader rejects it.
+/// Returns a message to a nonexistent user, which the shard's leader rejects.
 pub(super) fn message() -> Command {
     let item = SendItem {
         id: "m1".to_owned(),

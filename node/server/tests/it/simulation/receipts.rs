@@ -1,4 +1,4 @@
-//! The state of a sender's messages, according to receipts.
+//! The delivery status of a sender's messages, derived from receipts.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use roost_chaos_tests::history::{DeliveryStatus, MessageRef};
 use roost_proto::v1::{Range, Receipt, Status};
 
-/// Marks by recipient. Accounts exist for the whole run, so each queue has one incarnation.
+/// Watermarks by recipient. Accounts exist for the whole run, so each queue has one incarnation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Watermarks(BTreeMap<String, PeerWatermarks>);
 
@@ -14,12 +14,12 @@ pub(super) struct Watermarks(BTreeMap<String, PeerWatermarks>);
 struct PeerWatermarks {
     delivered: Option<MessageRef>,
     read: Option<MessageRef>,
-    /// Incarnation and seqs. The report of an expiry comes before a watermark that covers it.
+    /// Incarnation and seq ranges. An expiry is reported before any watermark that covers it.
     expired: Vec<(u64, RangeInclusive<u64>)>,
 }
 
 impl Watermarks {
-    /// Adds a receipt. Returns false if its status does not belong in a receipt.
+    /// Records a receipt. Returns false if its status is not valid in a receipt.
     pub(super) fn record(&mut self, receipt: &Receipt) -> bool {
         let peer = self.0.entry(receipt.peer.clone()).or_default();
         let up_to = Some(MessageRef {
@@ -36,7 +36,7 @@ impl Watermarks {
         true
     }
 
-    /// The tick of a message according to these marks.
+    /// Returns a message's delivery status according to these watermarks.
     pub(super) fn status(&self, to: &str, message_ref: MessageRef) -> Option<DeliveryStatus> {
         let peer = self.0.get(to)?;
         let covers = |watermark: Option<MessageRef>| {

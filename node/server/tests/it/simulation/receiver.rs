@@ -1,5 +1,5 @@
-//! A device that receives. It is online and offline in turns, with and without the cursor that it kept, until it has
-//! received and acknowledged everything that was accepted for its user.
+//! A receiving device. It alternates between online and offline, reconnecting with or without its
+//! saved cursor, until it has received and acknowledged everything that was accepted for its user.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,18 +17,19 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::client::{self, Account, ClientConnection, to_message_ref};
 use super::scenario::Scenario;
 
-/// Maximum number of sessions of one client.
+/// Maximum number of sessions per client.
 const SESSIONS_MAX: usize = 3;
-/// Share of sessions that last until the device has everything, however often their node attaches them again.
+/// Fraction of sessions that last until the device has all messages, however often their node
+/// reattaches them.
 const LONG_SESSION_PROBABILITY: f64 = 0.25;
-/// Share of committed acknowledgements that are followed by one of an entry that was never handed out.
+/// Fraction of committed acks that are followed by an ack for an entry that was never delivered.
 const INVALID_ACK_PROBABILITY: f64 = 0.05;
-/// Time between two checks whether the device has everything.
+/// Interval between checks of whether the device has all messages.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// In a quiet cluster a session gets everything that is there within this time.
+/// In a cluster without faults, a session receives all queued entries within this time.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Receives until the device has everything.
+/// Receives until the device has all messages.
 pub(super) async fn run(scenario: &Scenario, account: &Account, number: u64) {
     let mut receiver = Receiver {
         rng: scenario.rng(2, number),
@@ -39,7 +40,7 @@ pub(super) async fn run(scenario: &Scenario, account: &Account, number: u64) {
     };
     while !receiver.is_done() {
         if scenario.is_past_deadline() {
-            scenario.report_violation(format!("{} has not got everything", account.device));
+            scenario.report_violation(format!("{} did not receive all messages", account.device));
             break;
         }
         receiver.run_client().await;
@@ -56,27 +57,28 @@ struct Receiver<'a> {
     scenario: &'a Scenario,
     account: &'a Account,
     rng: StdRng,
-    /// The device has everything up to here, whichever of its clients received it.
+    /// The device has received everything up to this cursor, across all its clients.
     saved_cursor: Option<Cursor>,
     seen: BTreeSet<MessageRef>,
 }
 
-/// One run of the client.
+/// The state of one client run.
 struct ClientState {
     client: ClientId,
     cursor: Option<Cursor>,
     /// The epoch of its first session.
     epoch: Option<Epoch>,
-    /// The last acknowledgement in this session.
+    /// The last ack sent in this session.
     acked: Option<Cursor>,
-    /// The sender of the last message. Read marks follow committed acknowledgements.
+    /// The sender of the last message. Read marks are sent after committed acks.
     last_from: Option<String>,
-    /// An acknowledgement of an entry that was never handed out.
+    /// An outstanding ack for an entry that was never delivered.
     invalid_ack: Option<Cursor>,
 }
 
 impl Receiver<'_> {
-    /// Whether the device has everything, and the sender that relies on its receipts has them.
+    /// Whether the device has all messages, and any sender that relies on its receipts has received
+    /// them.
     fn is_done(&self) -> bool {
         let settled = || {
             self.scenario
@@ -126,7 +128,7 @@ impl Receiver<'_> {
     }
 
     async fn connect(&mut self, run: &mut ClientState) -> Option<ClientConnection> {
-        // A cursor in `hello` is an acknowledgement too.
+        // A cursor in `hello` also counts as an ack.
         if let Some(cursor) = run.cursor {
             self.scenario.recorder.record(Event::AckCalled {
                 client: run.client,
@@ -176,7 +178,7 @@ impl Receiver<'_> {
                     }
                     let is_stalled = self.is_missing_messages() && last_frame_at.elapsed() >= DELIVERY_TIMEOUT;
                     if is_stalled && self.scenario.is_fault_free_for(DELIVERY_TIMEOUT) {
-                        return self.report_unexpected(&"nothing, though there is something to tell");
+                        return self.report_unexpected(&"nothing, although entries are pending");
                     }
                     self.ack(run, &conn);
                     continue;
@@ -195,7 +197,8 @@ impl Receiver<'_> {
                 Some(server_frame::Frame::Pong(_)) => {}
                 Some(server_frame::Frame::Goodbye(goodbye)) => {
                     let error = goodbye.error.unwrap_or_default();
-                    // This includes a displaced session: a device has one client at a time here.
+                    // This includes a displaced session, since each device has only one client at a
+                    // time here.
                     if !error.retryable {
                         self.report_unexpected(&error);
                     }
@@ -207,8 +210,8 @@ impl Receiver<'_> {
         }
     }
 
-    /// Entries arrive at least once. A client that keeps its cursor takes each of them once. Expired ranges are merged
-    /// with the entries in the order of their numbers.
+    /// Handles entries, which arrive at least once. A client that keeps its cursor consumes each
+    /// one once. Expired ranges are merged with the entries in seq order.
     fn handle_entries(&mut self, run: &mut ClientState, conn: &ClientConnection, entries: Entries) {
         let incarnation = entries.incarnation;
         let own = entries.own;
@@ -247,7 +250,7 @@ impl Receiver<'_> {
         }
         let envelope = entry.envelope.expect("an entry has an envelope");
         if !envelope.to.is_empty() {
-            // For the checker this place holds no message to the user.
+            // To the checker, this seq holds no message for the user.
             assert_eq!(envelope.from, self.account.device.user);
             assert_ne!(envelope.device, self.account.device.device);
             let (first, last) = (entry.seq, entry.seq);
@@ -299,7 +302,7 @@ impl Receiver<'_> {
         }
     }
 
-    /// Passes receipts on to the device's sender, and acknowledges them sometimes.
+    /// Forwards receipts to the device's sender, and occasionally acknowledges them.
     fn handle_receipts(&mut self, conn: &ClientConnection, receipts: &Receipts) {
         let device = &self.account.device;
         if receipts.missed_up_to > 0 {
@@ -324,7 +327,7 @@ impl Receiver<'_> {
         }
     }
 
-    /// Acknowledges what has arrived, unless that is done.
+    /// Acknowledges everything received so far, unless it is already acknowledged.
     fn ack(&self, run: &mut ClientState, conn: &ClientConnection) {
         if run.cursor.map(to_message_ref) <= run.acked.map(to_message_ref) {
             return;
@@ -343,12 +346,12 @@ impl Receiver<'_> {
         conn.send_frame(client_frame::Frame::Ack(ack));
     }
 
-    /// Acknowledges an entry that the device never got, as a broken client might.
+    /// Acknowledges an entry that the device never received, as a buggy client might.
     fn send_invalid_ack(&self, run: &mut ClientState, conn: &ClientConnection) {
         if let Some(cursor) = run.cursor
             && run.invalid_ack.is_none()
         {
-            // Beyond every window, because entries on their way to the device may be acknowledged.
+            // Go beyond any window, because entries in flight to the device may be acknowledged.
             let seq = cursor.seq + u64::from(WINDOW_ENTRIES_MAX) + 1;
             run.invalid_ack = Some(Cursor { seq, ..cursor });
             conn.send_frame(client_frame::Frame::Ack(Ack {
@@ -407,10 +410,12 @@ impl Receiver<'_> {
         }
     }
 
-    /// Reports an answer that a server must not give to a listener here.
+    /// Reports a response that a receiver must never get in this simulation.
     fn report_unexpected(&self, response: &impl std::fmt::Debug) {
-        self.scenario
-            .report_violation(format!("{} was told {response:?}", self.account.device));
+        self.scenario.report_violation(format!(
+            "{} unexpectedly received {response:?}",
+            self.account.device
+        ));
     }
 
     fn record_ack_committed(&self, run: &ClientState, cursor: Cursor) {
@@ -420,7 +425,7 @@ impl Receiver<'_> {
         });
     }
 
-    /// Connects with the kept cursor until that cursor is acknowledged.
+    /// Reconnects with the saved cursor until it is acknowledged.
     async fn acknowledge_all(&mut self) {
         let mut run = self.start_client(self.saved_cursor);
         while !self.scenario.is_past_deadline() {
@@ -434,7 +439,7 @@ impl Receiver<'_> {
                         }
                     }
                 };
-                // Any further entry would be a duplicate, which the checker has to see.
+                // Any further entry would be a duplicate, which the checker must see.
                 let more = timeout(Duration::from_secs(1), entries).await;
                 if let Ok(Some(entries)) = more {
                     self.handle_entries(&mut run, &conn, entries);
@@ -443,6 +448,6 @@ impl Receiver<'_> {
             }
         }
         self.scenario
-            .report_violation(format!("{} could not acknowledge", self.account.device));
+            .report_violation(format!("{} failed to acknowledge", self.account.device));
     }
 }

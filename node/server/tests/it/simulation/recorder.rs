@@ -1,4 +1,4 @@
-//! The history of a run, in memory and on virtual time.
+//! The history of a run, recorded in memory with virtual timestamps.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use roost_chaos_tests::history::{ClientId, Device, Event, MessageRef, Record};
 use tokio::time::Instant;
 
-/// Records events in the order in which they are seen.
+/// Records events in the order in which they are observed.
 pub(super) struct Recorder {
     start: Instant,
     records: RefCell<Vec<Record>>,
     next_client: Cell<u64>,
-    /// Places of accepted messages by recipient, with the time from which each may expire, if it has one.
+    /// Refs of accepted messages by recipient, each with its earliest expiry time, if any.
     accepted: RefCell<BTreeMap<String, BTreeMap<MessageRef, Option<u64>>>>,
-    /// When messages with a short time to live may expire, microseconds, by recipient and id.
+    /// Earliest expiry times of messages with a short TTL, in microseconds, by recipient and id.
     expiries: RefCell<BTreeMap<(String, String), u64>>,
-    /// The place up to which a reader has certainly read a sender's messages.
+    /// The message ref up to which a reader is known to have read a sender's messages.
     read_marks: RefCell<BTreeMap<(String, String), MessageRef>>,
     devices: RefCell<BTreeMap<ClientId, Device>>,
 }
@@ -85,7 +85,7 @@ impl Recorder {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Records the start of a client, and assigns its number.
+    /// Records the start of a client and assigns its number.
     pub(super) fn start_client(&self, device: &Device, cursor: Option<MessageRef>) -> ClientId {
         let client = ClientId(self.next_client.replace(self.next_client.get() + 1));
         self.devices.borrow_mut().insert(client, device.clone());
@@ -101,8 +101,8 @@ impl Recorder {
         self.record(Event::Fault { what });
     }
 
-    /// Whether a message was accepted for a user, cannot have expired, and is not in `seen`, the places that a device
-    /// has seen.
+    /// Whether any message that was accepted for `user` and cannot have expired is missing from
+    /// `seen`, the refs that a device has received.
     pub(super) fn has_undelivered(&self, user: &str, seen: &BTreeSet<MessageRef>) -> bool {
         let now_us = self.now_us();
         let accepted = self.accepted.borrow();
@@ -112,14 +112,14 @@ impl Recorder {
         })
     }
 
-    /// Whether `reader` has certainly read the message from `sender` at this place.
+    /// Whether `reader` is known to have read this message from `sender`.
     pub(super) fn is_read(&self, reader: &str, sender: &str, message_ref: MessageRef) -> bool {
         let read_marks = self.read_marks.borrow();
         let mark = read_marks.get(&(reader.to_owned(), sender.to_owned()));
         mark.is_some_and(|mark| *mark >= message_ref)
     }
 
-    /// How many messages were accepted.
+    /// Returns the number of accepted messages.
     pub(super) fn accepted(&self) -> usize {
         self.accepted.borrow().values().map(BTreeMap::len).sum()
     }
@@ -133,11 +133,12 @@ impl Recorder {
 pub(super) fn save_history(name: &str, records: &[Record]) -> PathBuf {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("simulation-{name}.jsonl"));
     let lines: Vec<String> = records.iter().map(to_json_line).collect();
-    std::fs::write(&path, lines.join("\n")).expect("the target directory can be written");
+    std::fs::write(&path, lines.join("\n")).expect("the target directory is writable");
     path
 }
 
-/// The lines about messages that `violations` name, and the faults between them; at most `most`.
+/// Returns up to `limit` history lines: those for messages mentioned in `violations`, and the
+/// faults between them.
 pub(super) fn relevant_lines(
     records: &[Record],
     violations: &[String],
@@ -164,7 +165,7 @@ pub(super) fn relevant_lines(
         .collect()
 }
 
-/// A record as a line of the file.
+/// Formats a record as a line of the history file.
 pub(super) fn to_json_line(record: &Record) -> String {
-    serde_json::to_string(record).expect("records are plain data")
+    serde_json::to_string(record).expect("records are serializable")
 }

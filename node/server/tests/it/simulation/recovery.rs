@@ -1,7 +1,7 @@
-//! Shards that go back to older states at random, as in recoveries and restores.
+//! Shards that randomly roll back to older states, as they do in recoveries and restores.
 //!
 //! The state machines run without Raft here, so that each shard can lose a different part of its
-//! history. Users change groups and subscriptions while outbox rows are on their way.
+//! history. Users change groups and subscriptions while outbox rows are in flight.
 
 use std::collections::BTreeSet;
 
@@ -43,9 +43,9 @@ struct World {
     recoveries: usize,
 }
 
-/// After a recovery or a restore, shards agree again. A message that is sent at once reaches all
-/// who stay members. A shard that has lost nothing keeps its groups' members and its users'
-/// removals.
+/// Shards converge after a recovery or restore. A message sent immediately afterward reaches
+/// everyone who remains a member. A shard that lost nothing keeps its groups' members and its
+/// users' removals.
 #[test]
 fn shards_converge_after_partial_rollback() {
     let mut repaired = 0;
@@ -80,7 +80,7 @@ impl World {
         world
     }
 
-    /// Returns the number of disagreements right after the shards have gone back.
+    /// Returns the number of disagreements immediately after the rollback.
     fn run_round(&mut self, seed: u64) -> usize {
         let is_restore = self.rng.random_bool(0.2);
         let mut rolled_back = Vec::new();
@@ -117,7 +117,9 @@ impl World {
                     .expect("readable"),
                 None
             );
-            store.write(WriteBatch(txn.into_ops())).expect("in memory");
+            store
+                .write(WriteBatch(txn.into_ops()))
+                .expect("in-memory writes succeed");
             self.stores[shard.0 as usize] = store;
         }
         let disagreement_count = self.disagreements().len();
@@ -137,7 +139,7 @@ impl World {
         }
         for (group, user) in after.difference(&before) {
             let is_intact = intact.contains(group) || intact.contains(&**user);
-            assert!(!is_intact, "seed {seed}: {user} is back in {group}");
+            assert!(!is_intact, "seed {seed}: {user} reappeared in {group}");
         }
         for (group, from, id) in sent {
             for (_, user) in after.iter().filter(|it| it.0 == group && it.1 != from) {
@@ -149,14 +151,14 @@ impl World {
                     .flat_map(|it| it.1.envelope);
                 assert!(
                     envelopes.any(|it| it.id == id),
-                    "seed {seed}: {user} lacks a message of {group}"
+                    "seed {seed}: {user} is missing a message from {group}"
                 );
             }
         }
         disagreement_count
     }
 
-    /// Makes a random change, and forwards some outboxes.
+    /// Makes a random change and forwards some outboxes.
     fn random_step(&mut self) {
         let mut pick = |names: &[&'static str]| *names.choose(&mut self.rng).expect("not empty");
         let (user, peer, group) = (pick(&USERS), pick(&USERS), pick(&GROUPS));
@@ -183,7 +185,7 @@ impl World {
             0..2 => change(Action::Edit(edit(&[peer], &[]))),
             2 => change(Action::Edit(edit(&[], &[peer]))),
             _ => {
-                // Among few users, so that requests meet their answers.
+                // Pick from only a few users, so that requests get matching responses.
                 let mut pick = || USERS[self.rng.random_range(0..3)];
                 let (user, peer) = (pick(), pick());
                 let subscribe = Subscribe {
@@ -195,7 +197,7 @@ impl World {
                 (user, Command::Subscribe(subscribe))
             }
         };
-        // Two steps of a subscription that cross each other are not this test's subject.
+        // Concurrent subscription steps that cross in flight are out of scope for this test.
         if matches!(command, Command::Subscribe(_)) {
             self.run_until_idle();
         }
@@ -204,7 +206,7 @@ impl World {
         self.forward(shard);
     }
 
-    /// Sends a message of the owner to a group. Returns the group, the owner and the id.
+    /// Sends a message from the owner to a group. Returns the group, the owner and the message id.
     fn send_to_group(&mut self, group: &'static str) -> Option<(&'static str, String, String)> {
         let (from, producer_id) = (self.owner(group)?, self.rng.random_range(1..u64::MAX));
         let item = SendItem {
@@ -227,7 +229,7 @@ impl World {
         Some((group, from, producer_id.to_string()))
     }
 
-    /// Runs jobs and forwards outboxes in random order, until nothing is left.
+    /// Runs jobs and forwards outboxes in random order until no work remains.
     fn run_until_idle(&mut self) {
         for _ in 0..100 {
             let (mut is_busy, first) = (false, self.rng.random_range(0..SHARDS));
@@ -245,10 +247,10 @@ impl World {
                 return;
             }
         }
-        panic!("the shards never come to rest");
+        panic!("the shards never become idle");
     }
 
-    /// Forwards all rows of a shard's outboxes. Returns whether there were any.
+    /// Forwards all rows in a shard's outboxes. Returns whether there were any.
     fn forward(&mut self, source: ShardId) -> bool {
         let mut has_forwarded = false;
         for shard in (0..SHARDS).map(ShardId) {
@@ -300,7 +302,9 @@ impl World {
         let store = &self.stores[shard.0 as usize];
         let mut txn = Txn::new(store, HOME);
         machine(shard).apply(&mut txn, &batch).expect("readable");
-        store.write(WriteBatch(txn.into_ops())).expect("in memory");
+        store
+            .write(WriteBatch(txn.into_ops()))
+            .expect("in-memory writes succeed");
     }
 
     fn copy_store(&self, shard: ShardId) -> MemoryStore {
@@ -309,7 +313,7 @@ impl World {
             let (key, value) = row.expect("readable");
             rows.put(Column::State, key, value);
         }
-        copy.write(rows).expect("in memory");
+        copy.write(rows).expect("in-memory writes succeed");
         copy
     }
 
@@ -325,7 +329,7 @@ impl World {
             .map(|member| member.user)
     }
 
-    /// Returns each group with each member that it lists.
+    /// Returns all (group, member) pairs, as listed by the groups.
     fn members(&self) -> BTreeSet<(&'static str, String)> {
         let members = GROUPS.into_iter().flat_map(|group| {
             let (_, members) = self.reader(group).group(group).expect("readable");

@@ -1,4 +1,5 @@
-//! Compares replicas: those of one shard that have applied the same entries must hold the same rows.
+//! Replica comparison: replicas of a shard that have applied the same entries must hold the same
+//! rows.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +8,14 @@ use roost_cluster::raft::View;
 use roost_state::storage::keys::home_range;
 use roost_state::storage::{Column, Error, value};
 
-/// The rows of a replica's state: keys without replica and generation, payloads without version and checksum.
+/// The rows of a replica's state: keys without replica and generation, payloads without version and
+/// checksum.
 pub(super) type Rows = BTreeMap<Bytes, Bytes>;
 
-/// All rows of a state.
+/// Returns all rows of a replica's state.
 ///
 /// # Errors
-/// The error of the first damaged row.
+/// Fails on the first corrupt row.
 pub(super) fn rows(view: &View) -> Result<Rows, Error> {
     let range = home_range(view.home());
     let prefix = range.start.len();

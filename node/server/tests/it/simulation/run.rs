@@ -1,4 +1,4 @@
-//! One run of one seed, in this thread, and its result.
+//! Runs one seed on the current thread and reports the result.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -13,16 +13,17 @@ use super::counters::Counters;
 use super::recorder;
 use super::scenario::Scenario;
 
-/// The faults that dominate a run, for promises that matter only then.
+/// The kind of fault that dominates a run, for guarantees that matter only under that fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FaultBias {
-    /// Any faults.
+    /// No bias.
     None,
-    /// A node is cut off, and does not know it.
+    /// A node is partitioned without knowing it.
     Lonely,
     /// A node restarts between a former leader and its successor.
     Torn,
-    /// A node returns with an empty disk, to a node that was down while messages were accepted.
+    /// A node returns with an empty disk, and meets a node that was down while messages were
+    /// accepted.
     Emptied,
     /// A fourth node has joined, and replicas move between the nodes.
     Moved,
@@ -32,11 +33,11 @@ pub(crate) enum FaultBias {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
-    /// Disks report syncs that they do not do.
+    /// Whether disks acknowledge syncs without performing them.
     pub(crate) disks_lie: bool,
-    /// The kind of most faults.
+    /// The dominant kind of fault.
     pub(crate) slant: FaultBias,
-    /// Virtual time after which clients give up, seconds; a good run takes a fraction of it.
+    /// Virtual time after which clients give up, in seconds. A passing run takes a fraction of it.
     pub(crate) limit_s: u64,
 }
 
@@ -45,31 +46,32 @@ pub(crate) struct Plan {
 pub(crate) struct RunResult {
     pub(crate) seed: u64,
     pub(crate) accepted: u64,
-    /// How often each event happened.
+    /// Number of occurrences of each event.
     pub(crate) seen: BTreeMap<String, u64>,
     pub(crate) found: Vec<Finding>,
     /// Digest of the history and of every byte on every disk.
     pub(crate) digest: String,
     pub(crate) virtual_time: Duration,
     pub(crate) real_time: Duration,
-    /// The history, if anything was found.
+    /// Path of the history file, if there were violations.
     pub(crate) history: Option<PathBuf>,
-    /// The lines of the history that belong to what was found.
+    /// The history lines relevant to the violations.
     pub(crate) about: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Finding {
-    /// The checker's name for it; or `Diverged`, `VoteForgotten`, `IdReused` or `Mistreated`, which only a look inside
-    /// shows.
+    /// The checker's name for the violation, or one that requires inspecting internal state:
+    /// `Diverged`, `VoteForgotten`, `IdReused` or `Mistreated`.
     pub(crate) kind: String,
     pub(crate) what: String,
 }
 
-/// Maximum number of lines of the history in a result.
+/// Maximum number of history lines in a result.
 const HISTORY_LINES_MAX: usize = 60;
 
-/// Runs a plan. A panic in a task of the cluster is a violation, although tokio would continue.
+/// Runs a plan. A panic in any cluster task counts as a violation, even though tokio would
+/// continue.
 pub(crate) fn run(plan: Plan) -> RunResult {
     thread_local!(static PANICS: Cell<usize> = const { Cell::new(0) });
     static HOOK: Once = Once::new();
@@ -132,16 +134,16 @@ pub(crate) fn run(plan: Plan) -> RunResult {
     }
 }
 
-/// A runtime with one thread, in which time passes only while all tasks wait.
+/// Returns a single-threaded runtime in which time advances only while all tasks are idle.
 pub(super) fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
-        .expect("a runtime of one thread needs nothing")
+        .expect("the runtime builds")
 }
 
-/// The name of the checker's variant.
+/// Returns the name of the violation's variant.
 fn violation_kind(violation: &checker::Violation) -> String {
     let debug = format!("{violation:?}");
     let name = debug.split([' ', '{', '(']).next();

@@ -1,4 +1,4 @@
-//! The participants of a run, its course and its end.
+//! The participants in a run, and how the run proceeds and ends.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,27 +22,28 @@ use super::recorder::{self, Recorder};
 use super::run::{FaultBias, Plan};
 use super::{faults, group, receiver, sender};
 
-/// Users, and the number of their devices.
+/// Users and their device counts.
 const USERS: [(&str, u32); 4] = [
     ("+4915100000001", 2),
     ("+4915100000002", 2),
     ("+4915100000003", 1),
     ("news", 1),
 ];
-/// Messages that each device sends.
+/// Number of messages that each device sends.
 pub(super) const MESSAGES: usize = 48;
-/// Messages that each writer sends to the group.
+/// Number of messages that each writer sends to the group.
 const GROUP_MESSAGES: usize = 16;
-/// Share of the connections that go to the node that is cut off, while there is one.
+/// Fraction of connections that go to the isolated node, while there is one.
 const ISOLATED_NODE_PROBABILITY: f64 = 0.4;
-/// Time between two looks at the state of replicas. An election takes longer.
+/// Interval between samples of the replicas' state. An election takes longer.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(20);
-/// Time between two checks for nodes that have ended themselves, and for the end of the run.
+/// Interval between checks for nodes that exited on their own, and for the end of the run.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a cluster without further faults may take to be whole and to have equal replicas.
+/// Time allowed, once faults have stopped, for the cluster to become healthy and its replicas
+/// equal.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Everything that clients share.
+/// State shared by all clients.
 pub(super) struct Scenario {
     seed: u64,
     /// See [`Plan::slant`].
@@ -52,17 +53,18 @@ pub(super) struct Scenario {
     pub(super) accounts: Vec<Account>,
     /// The members of the group.
     pub(super) group_members: Vec<Account>,
-    /// Number of senders that still wait for answers.
+    /// Number of senders still waiting for responses.
     pub(super) active_senders: Cell<usize>,
-    /// What a device's attached sessions have heard about its messages.
+    /// The receipts that each device's attached sessions have received for its messages.
     pub(super) receipts: RefCell<BTreeMap<Device, Watermarks>>,
-    /// Devices whose sessions were told that receipts are no longer kept. Their senders have to ask.
+    /// Devices whose sessions were notified that receipts were dropped. Their senders must query
+    /// the status.
     pub(super) missed_receipts: RefCell<BTreeSet<Device>>,
-    /// Devices whose senders have every tick.
+    /// Devices whose senders have received every expected receipt.
     pub(super) settled: RefCell<BTreeSet<Device>>,
-    /// The node that is cut off, if there is one.
+    /// The isolated node, if any.
     pub(super) isolated_node: Cell<Option<usize>>,
-    /// The time of the last fault, when no more faults follow.
+    /// Time of the last fault, once no more will follow.
     faults_ended_at: Cell<Option<Instant>>,
     deadline: Instant,
     violations: RefCell<Vec<String>>,
@@ -73,15 +75,15 @@ pub(super) struct Scenario {
 pub(super) struct ScenarioOutcome {
     pub(super) records: Vec<Record>,
     pub(super) accepted: usize,
-    /// How often each event happened.
+    /// Number of occurrences of each event.
     pub(super) event_counts: BTreeMap<&'static str, u64>,
     /// Shards whose replicas hold different states.
     pub(super) diverged: Vec<String>,
-    /// Replicas whose term went back.
+    /// Replicas whose term decreased.
     pub(super) term_regressions: Vec<String>,
     /// Replica ids that were used twice.
     pub(super) reused_ids: Vec<String>,
-    /// Violations of the protocol by nodes, and clients that lacked something at the deadline.
+    /// Protocol violations by nodes, and clients that were still waiting at the deadline.
     pub(super) violations: Vec<String>,
     pub(super) virtual_time: Duration,
     /// Digest of the history and of every byte on every disk.
@@ -89,7 +91,7 @@ pub(super) struct ScenarioOutcome {
 }
 
 impl Scenario {
-    /// A cluster, and users that have not done anything yet.
+    /// Starts a cluster and registers its users.
     pub(super) async fn new(plan: Plan) -> Self {
         let seed = plan.seed;
         let mut rng = StdRng::seed_from_u64(seed);
@@ -146,13 +148,13 @@ impl Scenario {
             key_hash: hash.as_bytes().to_vec().into(),
             ..AddDevice::default()
         };
-        let router = self.cluster.router(0).expect("all nodes run");
+        let router = self.cluster.router(0).expect("all nodes are running");
         let shard = router.shard_of(&UserId::parse(user).expect("a valid name"));
         let command = command::Command::AddDevice(add);
         let added = router.propose(shard, command, Duration::from_secs(10));
-        match added.await.expect("all nodes run").outcome {
+        match added.await.expect("all nodes are running").outcome {
             Some(outcome::Outcome::Device(added)) => assert_eq!(added.device, device),
-            other => panic!("not added: {other:?}"),
+            other => panic!("failed to add the device: {other:?}"),
         }
         let device = Device {
             user: user.to_owned(),
@@ -165,7 +167,8 @@ impl Scenario {
         }
     }
 
-    /// Lets all clients act until they have what they are owed, and the cluster is whole.
+    /// Runs all clients until they have received everything that they expect and the cluster is
+    /// healthy.
     pub(super) async fn run(self) -> ScenarioOutcome {
         let started = Instant::now();
         let workload = async {
@@ -195,7 +198,8 @@ impl Scenario {
         self.into_outcome(diverged, started.elapsed())
     }
 
-    /// Looks at the replicas, and restarts nodes that have ended themselves, which a sound node never does.
+    /// Samples the replicas, and restarts nodes that exited on their own, which a correct node
+    /// never does.
     async fn monitor(&self) -> std::convert::Infallible {
         let mut last_poll = Instant::now();
         loop {
@@ -206,14 +210,15 @@ impl Scenario {
             }
             last_poll = Instant::now();
             for number in self.cluster.exited_nodes() {
-                self.report_violation(format!("node {number} ended itself"));
+                self.report_violation(format!("node {number} exited on its own"));
                 self.cluster.crash(number, usize::MAX);
                 self.cluster.power_on(number).await;
             }
         }
     }
 
-    /// Waits until the cluster is whole and its replicas are equal. Returns the shards whose replicas differ.
+    /// Waits until the cluster is healthy and its replicas are equal. Returns the shards whose
+    /// replicas diverged.
     async fn wait_for_convergence(&self) -> Vec<String> {
         let started = Instant::now();
         loop {
@@ -226,7 +231,7 @@ impl Scenario {
             if (problems.is_empty() && is_equal) || started.elapsed() > CONVERGENCE_TIMEOUT {
                 if !problems.is_empty() || !comparison.lagging.is_empty() {
                     self.report_violation(format!(
-                        "the cluster does not become whole again: {problems:?}; shards behind: {:?}",
+                        "the cluster did not become healthy: {problems:?}; lagging shards: {:?}",
                         comparison.lagging
                     ));
                 }
@@ -277,12 +282,12 @@ impl Scenario {
         }
     }
 
-    /// The random generator of one actor, independent of the other actors.
+    /// Returns an actor's random number generator, which is independent of the other actors'.
     pub(super) fn rng(&self, role: u64, number: u64) -> StdRng {
         StdRng::seed_from_u64(self.seed ^ (role << 32) ^ (number << 40))
     }
 
-    /// The node that a client connects to. Some clients connect to the node that is cut off.
+    /// Picks a node for a client to connect to. Some clients pick the isolated node.
     pub(super) fn pick_node(&self, rng: &mut StdRng) -> usize {
         match self.isolated_node.get() {
             Some(isolated_node) if rng.random_bool(ISOLATED_NODE_PROBABILITY) => isolated_node,
@@ -290,7 +295,7 @@ impl Scenario {
         }
     }
 
-    /// Whether there has been no fault for this long.
+    /// Whether faults stopped at least `duration` ago.
     pub(super) fn is_fault_free_for(&self, duration: Duration) -> bool {
         self.faults_ended_at
             .get()
@@ -306,7 +311,7 @@ impl Scenario {
         self.violations.borrow_mut().push(description);
     }
 
-    /// What nodes have done wrong so far.
+    /// Returns the protocol violations recorded so far.
     pub(super) fn violations(&self) -> Vec<String> {
         self.violations.borrow().clone()
     }

@@ -1,7 +1,7 @@
-//! A device that sends. Its sends are pipelined, and repeated under the same ids after a session breaks. Sometimes it
-//! opens a new chain or sends two frames in the wrong order. When everything is answered, it waits for its ticks. Some
-//! devices watch receipts, and ask about those that they may have missed. The others rely on the receipts of their
-//! attached session.
+//! A sending device. Its sends are pipelined, and are retried with the same ids after a session
+//! breaks. It occasionally starts a new producer or sends two frames out of order. Once every send
+//! has a response, it waits for receipts. Some devices watch receipts and query those that they may
+//! have missed. The others rely on their attached session's receipts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,24 +17,24 @@ use super::cluster::{BODY_BYTES_MAX, CLOCK_ERROR_MAX_MS};
 use super::receipts::Watermarks;
 use super::scenario::{MESSAGES, Scenario};
 
-/// Number of clients that a device sends with, one after the other.
+/// Number of consecutive clients that a device sends with.
 const CLIENTS: usize = 2;
-/// Maximum number of sends that wait for their answers.
+/// Maximum number of sends awaiting a response.
 const IN_FLIGHT_MAX: usize = 12;
-/// A session that brings no frame for this long, while sends are unanswered, is given up.
+/// A session that delivers no frame for this long while sends are pending is abandoned.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// Time between two looks at the receipts of the attached session.
+/// Interval for polling the attached session's receipts.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Shares of the messages that are too large, have a short time to live, or are overtaken by the next one.
+/// Fractions of messages that are too large, have a short TTL, or are sent after their successor.
 const OVERSIZE_PROBABILITY: f64 = 0.04;
 const SHORT_TTL_PROBABILITY: f64 = 0.06;
 const REORDER_PROBABILITY: f64 = 0.04;
-/// Share of the sessions with unanswered sends that open a new chain.
+/// Fraction of sessions with pending sends that start a new producer.
 const NEW_PRODUCER_PROBABILITY: f64 = 0.15;
-/// Shorter times would depend on the error of the nodes' clocks.
+/// Shorter TTLs would be sensitive to the nodes' clock skew.
 const TTL_MS: std::ops::RangeInclusive<u64> = CLOCK_ERROR_MAX_MS + 500..=CLOCK_ERROR_MAX_MS + 3_000;
 
-/// Sends all messages of the device.
+/// Sends all of the device's messages.
 pub(super) async fn run(scenario: &Scenario, account: &Account, number: u64) {
     let mut rng = scenario.rng(1, number);
     for client in 0..CLIENTS {
@@ -57,23 +57,24 @@ struct Sender<'a> {
     run: ClientId,
     client_index: usize,
     producer_id: u64,
-    /// The last positions taken in the chain, by recipient.
+    /// The producer's last position for each recipient.
     positions: BTreeMap<String, u64>,
-    /// Number of messages that are not made yet.
+    /// Number of messages not yet created.
     remaining: usize,
     /// All sent messages, in order.
     sent: Vec<SentMessage>,
-    /// A message that is sent after the next one.
+    /// A message held back to be sent after the next one.
     held_back: Option<Send>,
-    /// What receipts have reported during this watch.
+    /// The receipts received during the current watch.
     watermarks: Watermarks,
 }
 
 struct SentMessage {
     send: Send,
     state: State,
-    /// The message's state was known at a moment of the present watch, so receipts settle it. Before that no receipt
-    /// counts for it: a mark covers only messages that were not reported as expired earlier.
+    /// Whether the message's status was known at some point during the current watch, so that
+    /// receipts apply to it. Until then they do not, because a watermark covers only messages that
+    /// were not reported as expired earlier.
     covered: bool,
 }
 
@@ -84,7 +85,7 @@ enum State {
     Rejected,
 }
 
-/// What the client does next.
+/// The client's next action.
 enum NextAction {
     Continue,
     Disconnect,
@@ -125,13 +126,13 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Waits until every owed tick has come. Listeners acknowledge everything in the end, so every message becomes
-    /// delivered, and read if its reader has read it.
+    /// Waits for all expected receipts. Receivers eventually acknowledge everything, so every
+    /// message becomes delivered, and becomes read if its recipient has read it.
     async fn wait_for_receipts(&mut self) {
         while self.awaiting_receipt_count() > 0 {
             if self.scenario.is_past_deadline() {
                 self.report_timeout(
-                    "without the tick that they are owed",
+                    "without their expected receipt",
                     self.awaiting_receipt_count(),
                 );
                 break;
@@ -204,13 +205,13 @@ impl<'a> Sender<'a> {
         self.account.watches_receipts || missed.contains(&self.account.device)
     }
 
-    /// Receipts of an earlier watch say nothing about receipts that were missed since.
+    /// Discards the previous watch's receipts, because others may have been missed since.
     fn reset_watch(&mut self) {
         self.watermarks = Watermarks::default();
         self.sent.iter_mut().for_each(|sent| sent.covered = false);
     }
 
-    /// Puts unanswered messages into a new chain, in order and under the same ids.
+    /// Moves pending messages to a new producer, keeping their order and ids.
     fn start_new_producer(&mut self) {
         self.producer_id = self.rng.random_range(1..u64::MAX);
         self.positions.clear();
@@ -222,7 +223,7 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Half of the pauses are zero, which makes bursts.
+    /// Returns the delay before the next send. Half of the delays are zero, which creates bursts.
     fn next_delay_ms(&mut self) -> u64 {
         if self.rng.random_bool(0.5) {
             0
@@ -244,7 +245,7 @@ impl<'a> Sender<'a> {
             to: send.to.clone(),
             id: send.id.clone(),
             body: Digest::of(&send.body),
-            // The nodes' clocks, which may be ahead, decide when it expires.
+            // Expiry is decided by the nodes' clocks, which may run ahead.
             ttl_ms: short_lived.then(|| send.ttl_ms - CLOCK_ERROR_MAX_MS),
         });
         self.sent.push(SentMessage {
@@ -305,14 +306,15 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Sends messages in such a state again, in order and under the same ids.
+    /// Resends the messages whose state matches `filter`, in order and with the same ids.
     fn resend(&self, conn: &ClientConnection, filter: impl Fn(State) -> bool) {
         for sent in self.sent.iter().filter(|sent| filter(sent.state)) {
             conn.send_frame(client_frame::Frame::Send(sent.send.clone()));
         }
     }
 
-    /// Asks for the state of messages that are not read yet. Until the answers come, no receipt counts for them.
+    /// Queries the status of unread messages. Receipts do not apply to them until the responses
+    /// arrive.
     fn query_status(&mut self, conn: &ClientConnection) {
         self.reset_watch();
         let is_unread =
@@ -335,7 +337,8 @@ impl<'a> Sender<'a> {
                 self.apply_watch_receipts();
                 NextAction::Continue
             }
-            // Receipts written before this frame were missed. Later ones arrive, even while the leader changes.
+            // Receipts written before this frame were missed. Later ones arrive even across leader
+            // changes.
             server_frame::Frame::Watching(_) => {
                 self.query_status(conn);
                 NextAction::Continue
@@ -367,7 +370,8 @@ impl<'a> Sender<'a> {
             if error.code() == Code::UnknownProducer {
                 self.start_new_producer();
             }
-            // Messages sent after this one have a gap before them. A new session sends all of them again, in order.
+            // Messages sent after this one now follow a gap. A new session resends them all in
+            // order.
             return if error.retryable {
                 NextAction::Disconnect
             } else {
@@ -375,7 +379,7 @@ impl<'a> Sender<'a> {
                 NextAction::Continue
             };
         }
-        let cursor = to_message_ref(response.message_ref.expect("what is accepted has a place"));
+        let cursor = to_message_ref(response.message_ref.expect("an accepted message has a ref"));
         match self.sent[index].state {
             State::Accepted(..) => self.scenario.count_event("dedup hit"),
             _ => self.sent[index].state = State::Accepted(cursor, DeliveryStatus::Accepted),
@@ -409,7 +413,7 @@ impl<'a> Sender<'a> {
         self.watermarks = watermarks;
     }
 
-    /// Records new ticks.
+    /// Records any status changes implied by `watermarks`.
     fn apply_watermarks(&mut self, watermarks: &Watermarks, filter: impl Fn(&SentMessage) -> bool) {
         for index in 0..self.sent.len() {
             let sent = &self.sent[index];
@@ -422,7 +426,7 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Records a tick if it is new.
+    /// Records a delivery status if it advances the current one.
     fn update_status(&mut self, index: usize, status: DeliveryStatus) {
         let sent = &mut self.sent[index];
         let State::Accepted(message_ref, current) = sent.state else {
@@ -457,10 +461,12 @@ impl<'a> Sender<'a> {
         self.sent.iter().filter(is_awaiting_receipt).count()
     }
 
-    /// Reports an answer that a server must not give to a sender here.
+    /// Reports a response that a sender must never get in this simulation.
     fn report_unexpected(&self, response: &impl std::fmt::Debug) -> NextAction {
-        self.scenario
-            .report_violation(format!("{} was told {response:?}", self.account.device));
+        self.scenario.report_violation(format!(
+            "{} unexpectedly received {response:?}",
+            self.account.device
+        ));
         NextAction::Disconnect
     }
 

@@ -1,4 +1,5 @@
-//! Checks that shards agree on the facts that two of them hold (`shard/recovery/reconcile.rs` lists them).
+//! Checks that shards agree on facts that are stored in two of them (listed in
+//! `shard/recovery/reconcile.rs`).
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,7 @@ use roost_state::storage::{Read, value};
 
 /// Returns each fact that only one of its two shards has. The outboxes must be empty.
 pub(super) fn disagreements(shards: &[(&dyn Read, Home)]) -> Vec<String> {
-    // Each fact is written as the same text by both sides.
+    // Both sides format each fact as the same string.
     let (mut first_side, mut second_side) = (BTreeSet::new(), BTreeSet::new());
     let (mut accounts, mut subscriptions) = (BTreeSet::new(), Vec::new());
     for &(store, home) in shards {
@@ -27,7 +28,9 @@ pub(super) fn disagreements(shards: &[(&dyn Read, Home)]) -> Vec<String> {
             }
             for (group, _) in reader.memberships(name).expect("readable") {
                 let row = value::get(store, &Key::Membership(home, name, &group));
-                let row: MembershipRow = row.expect("readable").expect("it is listed");
+                let row: MembershipRow = row
+                    .expect("readable")
+                    .expect("a listed membership has a row");
                 second_side.insert(describe_membership(
                     name,
                     row.number,
@@ -40,16 +43,32 @@ pub(super) fn disagreements(shards: &[(&dyn Read, Home)]) -> Vec<String> {
             accounts.insert(name.to_owned());
         }
     }
-    // An entry for an erased account has no other half.
+    // An entry for an erased account has no counterpart.
     for (name, entry) in subscriptions
         .iter()
         .filter(|(_, entry)| accounts.contains(&entry.user))
     {
         let peer = &entry.user;
-        first_side.extend(entry.is_subscribed.then(|| format!("{name} sees {peer}")));
-        first_side.extend(entry.is_pending_out.then(|| format!("{name} asks {peer}")));
-        second_side.extend(entry.is_subscriber.then(|| format!("{peer} sees {name}")));
-        second_side.extend(entry.is_pending_in.then(|| format!("{peer} asks {name}")));
+        first_side.extend(
+            entry
+                .is_subscribed
+                .then(|| format!("{name} is subscribed to {peer}")),
+        );
+        first_side.extend(
+            entry
+                .is_pending_out
+                .then(|| format!("{name} requested a subscription to {peer}")),
+        );
+        second_side.extend(
+            entry
+                .is_subscriber
+                .then(|| format!("{peer} is subscribed to {name}")),
+        );
+        second_side.extend(
+            entry
+                .is_pending_in
+                .then(|| format!("{peer} requested a subscription to {name}")),
+        );
     }
     let unmatched = first_side.symmetric_difference(&second_side);
     unmatched

@@ -1,5 +1,6 @@
-//! Runs each seed in a separate process, a few at a time. So no seed influences the next, the system's random values
-//! follow from the seed ([`randomness.c`](randomness.c)), and a run that hangs is ended.
+//! Runs each seed in a separate process, a few at a time. This isolates seeds from each other, lets
+//! the seed determine the OS's random values ([`randomness.c`](randomness.c)), and allows a hung
+//! run to be killed.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,15 +14,15 @@ use tracing_subscriber::fmt::time::FormatTime;
 
 use super::run::{Plan, RunResult};
 
-/// The test that runs one plan when the variables below are set.
+/// The test that runs a single plan when the variables below are set.
 const ENTRY_TEST: &str = "simulation::every_seed_upholds_all_guarantees";
 const PLAN_ENV: &str = "ROOST_SIMULATION_PLAN";
 const RESULT_ENV: &str = "ROOST_SIMULATION_RESULT";
-/// A filter in the syntax of `tracing` for the nodes' logs, which are kept beside the result. Without it nothing is
-/// logged.
+/// Environment variable with a `tracing` filter for the nodes' logs, which are written next to the
+/// result. If it is unset, nothing is logged.
 const LOG_ENV: &str = "ROOST_SIMULATION_LOG";
 const RANDOMNESS_ENV: &str = "ROOST_SIMULATION_RANDOMNESS";
-/// A run takes a second or two. After this time it is considered to hang.
+/// Time after which a run is considered hung. A normal run takes a second or two.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -39,13 +40,13 @@ impl FormatTime for VirtualTime {
     }
 }
 
-/// Runs the plan that this process was started with, if there is one.
+/// Runs the plan passed to this process, if any, and returns whether there was one.
 pub(super) fn run_if_child() -> bool {
     let (Ok(plan), Some(result_path)) = (std::env::var(PLAN_ENV), std::env::var_os(RESULT_ENV))
     else {
         return false;
     };
-    let plan: Plan = serde_json::from_str(&plan).expect("the parent wrote it");
+    let plan: Plan = serde_json::from_str(&plan).expect("the parent wrote a valid plan");
     if let Ok(filter) = std::env::var(LOG_ENV) {
         tracing_subscriber::fmt()
             .with_env_filter(filter)
@@ -53,16 +54,16 @@ pub(super) fn run_if_child() -> bool {
             .with_ansi(false)
             .init();
     }
-    // A new thread has drawn no random values yet.
+    // Use a new thread, which has not generated any random values yet.
     let result = thread::spawn(move || super::run::run(plan)).join();
-    let result = result.expect("the run ends, whatever it finds");
-    let result = serde_json::to_vec(&result).expect("plain data");
-    fs::write(result_path, result).expect("the parent reads it");
+    let result = result.expect("the run does not panic");
+    let result = serde_json::to_vec(&result).expect("the result is serializable");
+    fs::write(result_path, result).expect("the result file is writable");
     true
 }
 
-/// Runs plans in as many processes as there are processors, and passes each result to `heard`, which returns `false` to
-/// stop. `failpoints` is the promise to break, if there is one.
+/// Runs plans in one process per CPU, and passes each result to `on_result`, which returns `false`
+/// to stop. `failpoint` is the failpoint to enable, if any.
 pub(crate) fn run_all(
     plans: &[Plan],
     failpoint: Option<&str>,
@@ -94,12 +95,15 @@ pub(crate) fn run_one(plan: Plan, failpoint: Option<&str>) -> Result<RunResult, 
     let number = NEXT_RUN.fetch_add(1, Ordering::Relaxed);
     let name = format!("run-{}-{number}", std::process::id());
     let path = |extension: &str| directory().join(format!("{name}.{extension}"));
-    let output = fs::File::create(path("log")).expect("the target directory can be written");
-    let errors = output.try_clone().expect("a file can be shared");
-    let mut command = Command::new(std::env::current_exe().expect("a test knows its program"));
+    let output = fs::File::create(path("log")).expect("the target directory is writable");
+    let errors = output.try_clone().expect("the file handle can be cloned");
+    let mut command = Command::new(std::env::current_exe().expect("the test binary has a path"));
     command
         .args([ENTRY_TEST, "--exact", "--include-ignored", "--nocapture"])
-        .env(PLAN_ENV, serde_json::to_string(&plan).expect("plain data"))
+        .env(
+            PLAN_ENV,
+            serde_json::to_string(&plan).expect("the plan is serializable"),
+        )
         .env(RESULT_ENV, path("json"))
         .env(RANDOMNESS_ENV, plan.seed.to_string())
         .env("LD_PRELOAD", randomness_library())
@@ -110,10 +114,10 @@ pub(crate) fn run_one(plan: Plan, failpoint: Option<&str>) -> Result<RunResult, 
     if let Some(failpoint) = failpoint {
         command.env("ROOST_FAILPOINT", failpoint);
     }
-    let mut child = command.spawn().expect("this program can be started");
+    let mut child = command.spawn().expect("the test binary can be spawned");
     let started = Instant::now();
     let succeeded = loop {
-        match child.try_wait().expect("it is our own child") {
+        match child.try_wait().expect("the child can be waited on") {
             Some(status) => break status.success(),
             None if started.elapsed() > RUN_TIMEOUT => {
                 let _ = child.kill();
@@ -134,7 +138,7 @@ pub(crate) fn run_one(plan: Plan, failpoint: Option<&str>) -> Result<RunResult, 
             Ok(result)
         }
         None => Err(format!(
-            "seed {} gave no result after {:?}; its output is in {}",
+            "seed {} produced no result after {:?}; its output is in {}",
             plan.seed,
             started.elapsed(),
             path("log").display()
@@ -146,8 +150,8 @@ fn directory() -> &'static Path {
     Path::new(env!("CARGO_TARGET_TMPDIR"))
 }
 
-/// The library that replaces the system's random values, compiled once per process. A system that links Rust has a C
-/// compiler.
+/// Returns the library that overrides the OS's random values, compiling it once per process. Any
+/// system that can link Rust has a C compiler.
 fn randomness_library() -> &'static Path {
     static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
     LIBRARY.get_or_init(|| {
@@ -164,10 +168,10 @@ fn randomness_library() -> &'static Path {
             .status();
         assert!(
             compiled.is_ok_and(|status| status.success()),
-            "cc cannot compile {source}"
+            "cc failed to compile {source}"
         );
         // Another process may be compiling it too.
-        fs::rename(&temp_path, &library).expect("the target directory can be written");
+        fs::rename(&temp_path, &library).expect("the target directory is writable");
         library
     })
 }

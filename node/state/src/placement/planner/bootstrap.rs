@@ -1,4 +1,4 @@
-//! Places all shards at once, by the same rules by which replicas move later.
+//! Computes the initial placement of all shards, using the same rules as later moves.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,9 @@ use roost_proto::storage::{ReplicaPlacement, ShardPlacement};
 
 use super::{Node, PlannerInput, Shard, next_leaders, next_moves};
 
-/// Places every user shard and, last, the meta shard, each on `copies` nodes, or on all nodes if there are fewer. The
-/// preferred leader comes first. Replica ids count from 1 in the order of the result.
+/// Places every user shard and then the meta shard, each on `replication_factor` nodes, or on all
+/// nodes if there are fewer. The preferred leader is listed first. Replica ids are numbered from 1
+/// in result order.
 #[must_use]
 pub fn initial_placement(
     nodes: &[Node],
@@ -38,7 +39,7 @@ pub fn initial_placement(
     placements.collect()
 }
 
-/// Carries out all moves and changes of leaders, as if they took no time, until none is left.
+/// Applies moves and leader changes instantaneously until none remain.
 fn converge(nodes: &[Node], shards: &mut [Shard], replication_factor: usize) {
     let mut next = 1;
     loop {

@@ -1,4 +1,4 @@
-//! Spreads the preferred leaders evenly over the nodes that are fit to lead.
+//! Balances preferred leaders across the nodes that are eligible to lead.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
@@ -8,9 +8,10 @@ use roost_base::types::{NodeId, ReplicaId, ShardId};
 use super::PlannerInput;
 use crate::placement::voters;
 
-/// The changes of preferred leaders that should happen now: each named replica becomes the first of its shard. A shard
-/// whose preferred leader is not fit gets another one at once. If there is no such shard, each node gives away at most
-/// one leadership, until the numbers of the fit nodes differ by at most one.
+/// Returns the preferred leader changes to make now; each returned replica becomes the first of its
+/// shard. Ineligible preferred leaders are replaced immediately. If there are none, each node gives
+/// up at most one leadership per call, until the leader counts of eligible nodes differ by at most
+/// one.
 #[must_use]
 pub fn next_leaders(input: &PlannerInput<'_>) -> Vec<(ShardId, ReplicaId)> {
     let mut balancer = LeaderBalancer::new(input);
@@ -28,23 +29,23 @@ struct LeaderBalancer {
 
 struct ShardLeadership {
     shard: ShardId,
-    /// The node of the preferred leader, if it is fit.
+    /// The preferred leader's node, if it is eligible.
     leader: Option<usize>,
-    /// The other replicas that could lead, and their nodes.
+    /// The other replicas that could lead, with their nodes.
     candidates: Vec<(ReplicaId, usize)>,
 }
 
-/// A node that is fit to lead.
+/// A node that is eligible to lead.
 #[derive(Clone, Default)]
 struct LeaderLoad {
-    /// The number of shards that prefer it.
+    /// Number of shards that prefer this node.
     leader_count: usize,
-    /// Those of them whose preferred leader has not changed in this call.
+    /// The subset of those shards whose preferred leader has not changed in this call.
     transferable: Vec<usize>,
 }
 
-/// The way by which a search came to a node: the shard whose leadership would move there, its replica there, and the
-/// node that has the leadership.
+/// The edge by which the search reached a node: the shard whose leadership would move there, its
+/// replica on that node, and the node that currently leads it.
 type Hop = (usize, ReplicaId, usize);
 
 impl LeaderBalancer {
@@ -98,14 +99,15 @@ impl LeaderBalancer {
         replaced.collect()
     }
 
-    /// Moves leaderships along chains of shards, because a node may share no shard with the one that leads too few.
-    /// Each chain reduces the sum of the squares of the numbers, so this ends after a limited number of calls.
+    /// Shifts leaderships along paths of shards, because an overloaded node may share no shard with
+    /// an underloaded one. Each path reduces the sum of the squared leader counts, so this
+    /// converges in a finite number of calls.
     fn rebalance(&mut self) -> Vec<(ShardId, ReplicaId)> {
         let mut changes = Vec::new();
         let mut sources: Vec<usize> = (0..self.nodes.len()).collect();
         sources.sort_by_key(|&node| Reverse(self.nodes[node].leader_count));
-        // What an unsuccessful search has reached is of no use to a later one, which begins at a node that leads no
-        // more.
+        // Nodes visited by a failed search are useless to later searches, which start from nodes
+        // with an equal or lower leader count.
         let mut visited = vec![None; self.nodes.len()];
         for from in sources {
             if visited[from].is_some() {
@@ -131,7 +133,7 @@ impl LeaderBalancer {
         changes
     }
 
-    /// The nearest node that leads at least two shards fewer.
+    /// Finds the nearest node that leads at least two fewer shards.
     fn find_target(&self, from: usize, visited: &mut [Option<Hop>]) -> Option<usize> {
         let min_count = self.nodes.iter().map(|node| node.leader_count).min()?;
         if self.nodes[from].leader_count < min_count + 2 {

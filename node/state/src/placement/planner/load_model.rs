@@ -1,5 +1,5 @@
-//! A situation in the form in which moves are chosen: nodes and shards by index, and the loads that the nodes will have
-//! when all moves under way have ended.
+//! The planner input in indexed form, for choosing moves. Nodes and shards are referenced by index,
+//! and loads are projected as if all active moves had finished.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,25 +11,26 @@ use crate::placement::keeps_majority;
 use crate::placement::ring::Ring;
 
 pub(super) struct LoadModel {
-    /// In the order of their ids.
+    /// Sorted by id.
     pub(super) nodes: Vec<NodeLoad>,
-    /// In the order of their numbers.
+    /// Sorted by id.
     pub(super) shards: Vec<ShardReplicas>,
     pub(super) zones: Vec<Zone>,
-    /// The zones with nodes that take copies.
+    /// Zones with at least one node that accepts replicas.
     target_zones: Vec<usize>,
-    /// The zones with open nodes: the least load of these, and the zone.
+    /// Zones with open nodes, as (lowest load among those nodes, zone) pairs.
     pub(super) open_zones: BTreeSet<(usize, usize)>,
     pub(super) replication_factor: usize,
     pub(super) moves_per_node: usize,
-    /// Built only when it must decide between equals: with 1,000 nodes that takes longer than all the rest.
+    /// Built lazily, only to break ties: with 1,000 nodes, building it takes longer than everything
+    /// else.
     ring: OnceCell<Ring>,
 }
 
-/// Stands for a copy in the same outer zone. More than any number of copies in the same zone.
+/// Weight of a replica in the same outer zone. Outweighs any number of replicas in the same zone.
 const OUTER_ZONE_WEIGHT: usize = 1 << 10;
 
-/// A node, and how many replicas it has and gets.
+/// A node and its projected load.
 pub(super) struct NodeLoad {
     pub(super) id: NodeId,
     pub(super) zone: usize,
@@ -38,40 +39,42 @@ pub(super) struct NodeLoad {
     pub(super) liveness: Liveness,
     /// Number of replicas.
     pub(super) load: usize,
-    /// Number of moves to the node, and away from it.
+    /// Number of moves to and from the node.
     pub(super) incoming: usize,
     pub(super) outgoing: usize,
 }
 
-/// A shard, and the replicas that it has now.
+/// A shard and its current replicas.
 pub(super) struct ShardReplicas {
     pub(super) shard: ShardId,
     pub(super) replicas: Vec<(ReplicaId, usize)>,
     pub(super) is_moving: bool,
-    /// Whether most of the voters are not lost. Otherwise Raft can neither add nor remove a replica.
+    /// Whether a majority of the voters is not lost. Without one, Raft cannot add or remove
+    /// replicas.
     pub(super) has_majority: bool,
-    /// Whether most of the voters answer now. Otherwise the shard's moves wait.
+    /// Whether a majority of the voters is responding. Without one, the shard's moves wait.
     pub(super) is_available: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Zone {
-    /// The number of the larger zone in which it lies: that of the first zone there. A zone that lies in no other has its own.
+    /// Id of the enclosing zone, which is the index of its first zone. A top-level zone uses its
+    /// own index.
     outer: usize,
-    /// Number of nodes that take copies, including those to which no further move may start now.
+    /// Number of nodes that accept replicas, including those currently at their move limit.
     pub(super) target_count: usize,
-    /// Load and index of the nodes to which a move may start now.
+    /// Load and index of each node to which a move may start now.
     pub(super) open: BTreeSet<(usize, usize)>,
 }
 
-/// Replicas that cannot move away from their node.
+/// Counts of replicas that cannot move off their node.
 #[derive(Default)]
 pub(super) struct StuckReplicas {
-    /// Their shards have lost their majority.
+    /// Replicas whose shards have lost their majority.
     pub(super) without_majority: usize,
-    /// Every node that takes copies has one already.
+    /// Replicas whose shards are already on every node that accepts replicas.
     pub(super) without_target: usize,
-    /// The most copies of a shard without a target.
+    /// Largest replica count among the shards without a target.
     pub(super) max_replica_count: usize,
 }
 
@@ -188,14 +191,15 @@ impl LoadModel {
         found.ok()
     }
 
-    /// The nodes of a shard's copies, without the copy that moves.
+    /// Returns the nodes of a shard's replicas, excluding the one that is moving.
     pub(super) fn remaining_nodes(&self, shard: usize, moving: Option<usize>) -> Vec<usize> {
         let replicas = self.shards[shard].replicas.iter().enumerate();
         let remaining = replicas.filter(|(entry, _)| Some(*entry) != moving);
         remaining.map(|(_, (_, node))| *node).collect()
     }
 
-    /// How crowded a zone is by these nodes. Each node in the same outer zone counts more than all in the zone itself.
+    /// Returns a score for how crowded a zone is with the given nodes. Sharing the outer zone
+    /// outweighs any amount of sharing the zone itself.
     pub(super) fn zone_crowding(&self, nodes: &[usize], zone: usize) -> usize {
         let outer = |zone: usize| self.zones[zone].outer;
         let zones = nodes.iter().map(|node| self.nodes[*node].zone);
@@ -205,7 +209,8 @@ impl LoadModel {
             .sum()
     }
 
-    /// How crowded the emptiest zone is that has another node which takes copies. `None` if no zone has one.
+    /// Returns the lowest crowding score among the zones that have another node accepting replicas,
+    /// or `None` if there is no such zone.
     pub(super) fn min_zone_crowding(&self, remaining: &[usize]) -> Option<usize> {
         let has_another = |zone: usize| {
             let local = remaining.iter().map(|node| &self.nodes[*node]);
@@ -217,7 +222,7 @@ impl LoadModel {
         let mut min_crowding = None;
         for &zone in &self.target_zones {
             let local = self.zone_crowding(remaining, zone);
-            // The copies are in few zones, so the search soon ends here.
+            // The replicas occupy only a few zones, so the search usually exits here early.
             if local == 0 {
                 return Some(0);
             }
@@ -235,7 +240,7 @@ impl LoadModel {
         })
     }
 
-    /// Lets moves to a node start, if it can take one more.
+    /// Makes a node available as a move target if it can accept another move.
     pub(super) fn open(&mut self, index: usize) {
         let node = &self.nodes[index];
         if node.accepts_replicas && node.incoming < self.moves_per_node {
@@ -244,7 +249,7 @@ impl LoadModel {
         }
     }
 
-    /// Must be called before the load of a node changes.
+    /// Removes a node from the move targets. Must be called before its load changes.
     pub(super) fn close(&mut self, index: usize) {
         let node = &self.nodes[index];
         let entry = (node.load, index);
@@ -266,7 +271,7 @@ impl LoadModel {
         }
     }
 
-    /// Whether a move under way can end.
+    /// Whether an active move can still finish.
     pub(super) fn can_finish(&self, planned: &Move) -> bool {
         let is_viable = |to: &NodeLoad| {
             to.liveness != Liveness::Down
@@ -280,7 +285,7 @@ impl LoadModel {
             && shard.is_ok_and(|shard| self.shards[shard].has_majority)
     }
 
-    /// The replicas of a node that cannot move away.
+    /// Counts the replicas that cannot move off a node.
     pub(super) fn stuck_replicas(&self, node: NodeId) -> StuckReplicas {
         let mut stuck = StuckReplicas::default();
         let node = self.index(node);

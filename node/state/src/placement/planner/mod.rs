@@ -1,15 +1,19 @@
-//! Decides which replicas move to which nodes, and which replica of each shard is preferred as its leader.
+//! Decides which replicas move to which nodes, and which replica of each shard is the preferred
+//! leader.
 //!
-//! Pure: every function looks at a [`Situation`] and names only what may start now. The caller carries that out and
-//! asks again with the new situation. The same situation gives the same answer on every node, in whatever order its
-//! nodes and shards are listed. Replicas stay where they are, unless they must move or a move evens out the load.
+//! All functions are pure: they inspect a [`PlannerInput`] and return only the actions that may
+//! start now. The caller executes them and calls again with the updated input. The same input gives
+//! the same result on every node, regardless of the order of its nodes and shards. Replicas stay in
+//! place unless they must move or a move improves the balance.
 //!
-//! Three rules always hold. A node has at most one copy of a shard. A new copy goes to a zone with the fewest copies of
-//! the shard, so no zone gets a second one while there are as many zones as copies. Among the nodes of these zones the
-//! least loaded one is chosen; the hash ring decides between equals.
+//! Three invariants always hold. A node has at most one replica of a shard. A new replica goes to a
+//! zone with the fewest replicas of that shard, so no zone gets a second one as long as there are
+//! as many zones as replicas. Within those zones the least loaded node is chosen, and the hash ring
+//! breaks ties.
 //!
-//! A zone may lie in an outer one, as a host lies in a data centre: `a/1` and `a/2` are two zones in `a`. A new copy then goes to
-//! an outer zone with the fewest copies, and there to a zone with the fewest.
+//! Zones can be nested, like hosts in a data center: `a/1` and `a/2` are two zones in the outer
+//! zone `a`. A new replica then goes to an outer zone with the fewest replicas, and within it to a
+//! zone with the fewest.
 
 mod bootstrap;
 mod leaders;
@@ -23,50 +27,50 @@ pub use leaders::next_leaders;
 use load_model::LoadModel;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 
-/// What a node may be used for.
+/// Administrative state of a node, which determines what it may be used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdminState {
-    /// Everything.
+    /// No restrictions.
     Serving,
-    /// It keeps its replicas, but leads no shard and gets no new replica.
+    /// The node keeps its replicas, but leads no shards and receives no new replicas.
     Drained,
-    /// All its replicas move away.
+    /// All of the node's replicas are moved away.
     Leaving,
-    /// Its disk will not return. Its replicas are created again elsewhere.
+    /// The node's disk is permanently lost. Its replicas are rebuilt elsewhere.
     Lost,
 }
 
-/// Whether a node answers.
+/// Whether a node is responding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
-    /// It answers. Only a shard with a majority of such nodes can change its copies.
+    /// The node responds. A shard can change its membership only if a majority of its nodes do.
     Alive,
-    /// It is silent, and may be restarting.
+    /// The node is not responding, but may be restarting.
     Suspect,
-    /// It has been silent for longer than a restart takes. Moves to it are given up.
+    /// The node has been unresponsive for longer than a restart takes. Moves to it are canceled.
     Down,
 }
 
-/// A node as the planner sees it.
+/// The planner's view of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Its identity.
+    /// Node id.
     pub id: NodeId,
-    /// Nodes that may fail together have the same zone. What stands before a slash names the outer zone. A node with an empty zone
-    /// is a zone of its own.
+    /// Failure domain: nodes that may fail together share a zone. The part before a slash is the
+    /// outer zone. A node with an empty zone forms its own zone.
     pub zone: String,
-    /// What it may be used for.
+    /// Administrative state.
     pub state: AdminState,
-    /// Whether it may get new copies now: it is reachable, and its disk has room.
+    /// Whether the node can accept new replicas now: it is reachable and has free disk space.
     pub accepts_replicas: bool,
-    /// Whether it is fit to lead shards.
+    /// Whether the node is healthy enough to lead shards.
     pub can_lead: bool,
-    /// Whether it answers.
+    /// Whether the node is responding.
     pub liveness: Liveness,
 }
 
 impl Node {
-    /// A healthy node.
+    /// Creates a healthy node.
     #[must_use]
     pub fn new(id: NodeId, zone: String) -> Self {
         Self {
@@ -80,61 +84,62 @@ impl Node {
     }
 }
 
-/// A shard and its copies. The meta shard is a shard like any other.
+/// A shard and its replicas. The meta shard is treated like any other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shard {
-    /// Its number.
+    /// Shard id.
     pub shard: ShardId,
-    /// Its replicas and their nodes, the preferred leader first. A replica that a move under way creates is not among
-    /// them.
+    /// Replicas and their nodes, with the preferred leader first. Excludes any replica that an
+    /// active move is creating.
     pub replicas: Vec<(ReplicaId, NodeId)>,
 }
 
-/// A shard gets a new replica, which replaces an old one.
+/// The creation of a new replica of a shard, which replaces an old one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
     /// The shard.
     pub shard: ShardId,
-    /// The replica that is replaced. `None`: the shard gets one more copy.
+    /// The replica to replace, or `None` to add a replica.
     pub from: Option<ReplicaId>,
-    /// The node that gets the new replica.
+    /// The node that receives the new replica.
     pub to: NodeId,
 }
 
-/// All that a decision depends on.
+/// All inputs to a planning decision.
 #[derive(Clone, Copy, Debug)]
 pub struct PlannerInput<'a> {
-    /// The nodes of the cluster. A copy on any other node is ignored.
+    /// The nodes of the cluster. Replicas on other nodes are ignored.
     pub nodes: &'a [Node],
     /// All shards.
     pub shards: &'a [Shard],
-    /// The moves that have started and not ended.
+    /// Moves in progress.
     pub active_moves: &'a [Move],
-    /// The wanted number of copies of each shard: the replication factor.
+    /// Desired number of replicas per shard.
     pub replication_factor: usize,
-    /// The most moves that lead to a node at a time, and the most that lead away from it. Moves away from a lost node
-    /// are not limited, because they cost it nothing. Moves of shards without a majority that answers do not count: they copy
-    /// nothing, and would hold up others.
+    /// Maximum number of concurrent moves to a node, and likewise from it. Moves from a lost node
+    /// are unlimited because they put no load on it. Moves of shards without a responsive majority
+    /// do not count: they copy nothing and would block others.
     pub moves_per_node: usize,
 }
 
-/// Why a replica moves, the most urgent reason first.
+/// Reason for a move, in decreasing order of urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// Its node is lost.
+    /// The replica's node is lost.
     Lost,
-    /// The shard has too few copies.
+    /// The shard has too few replicas.
     UnderReplicated,
-    /// Its node leaves.
+    /// The replica's node is leaving.
     Leaving,
-    /// Its zone has more copies of the shard than necessary.
+    /// The replica's zone has more replicas of the shard than necessary.
     Zones,
-    /// Its node has at least two replicas more than another node.
+    /// The replica's node has at least two more replicas than another node.
     Balance,
 }
 
-/// The moves that may start now. A shard has at most one move at a time. Moves for balance start only when no shard
-/// needs a more urgent one, and each call starts at most one from each node.
+/// Returns the moves that may start now. A shard has at most one move at a time. Rebalancing moves
+/// start only when no shard needs a more urgent move, and each call starts at most one per source
+/// node.
 #[must_use]
 pub fn next_moves(input: &PlannerInput<'_>) -> Vec<(Move, Reason)> {
     let mut model = LoadModel::new(input);
@@ -146,8 +151,9 @@ pub fn next_moves(input: &PlannerInput<'_>) -> Vec<(Move, Reason)> {
     started.collect()
 }
 
-/// The moves under way that cannot end: the target is lost, away or unknown, or leaves, or the shard has lost its majority.
-/// They must be withdrawn. Otherwise they would prevent other moves of the shard and of the nodes for ever.
+/// Returns the active moves that cannot finish: the target is lost, down, unknown or leaving, or
+/// the shard has lost its majority. They must be canceled, or they would block other moves of the
+/// shard and its nodes forever.
 #[must_use]
 pub fn next_cancellations(input: &PlannerInput<'_>) -> Vec<Move> {
     let model = LoadModel::new(input);
@@ -157,8 +163,8 @@ pub fn next_cancellations(input: &PlannerInput<'_>) -> Vec<Move> {
         .collect()
 }
 
-/// Why a node cannot leave now, in words for the operator. `None` if all its replicas have somewhere to go. The node
-/// need not be [`Standing::Leaving`] yet.
+/// Returns an operator-facing explanation of why a node cannot be removed now, or `None` if all its
+/// replicas have a target. The node does not have to be [`AdminState::Leaving`] yet.
 #[must_use]
 pub fn removal_blocker(input: &PlannerInput<'_>, leaving: NodeId) -> Option<String> {
     let mut nodes = input.nodes.to_vec();
@@ -190,7 +196,7 @@ pub fn removal_blocker(input: &PlannerInput<'_>, leaving: NodeId) -> Option<Stri
 }
 
 impl Shard {
-    /// Ends a move: the new replica takes the place of the old one, or is the last.
+    /// Applies a finished move: the new replica replaces the old one, or is appended.
     fn finish_move(&mut self, finished: &Move, replica: ReplicaId) {
         let mut replicas = self.replicas.iter_mut();
         match replicas.find(|entry| Some(entry.0) == finished.from) {
@@ -199,7 +205,7 @@ impl Shard {
         }
     }
 
-    /// Puts a replica first, and keeps the order of the others.
+    /// Moves a replica to the front, preserving the order of the others.
     fn prefer_leader(&mut self, replica: ReplicaId) {
         if let Some(index) = self.replicas.iter().position(|entry| entry.0 == replica) {
             self.replicas[..=index].rotate_right(1);

@@ -1,4 +1,4 @@
-//! Which shards need a move, and the choice of its target.
+//! Determines which shards need a move, and chooses the targets.
 
 use std::cmp::Reverse;
 
@@ -7,19 +7,20 @@ use roost_base::types::ReplicaId;
 use super::load_model::{LoadModel, NodeLoad, ShardReplicas};
 use super::{AdminState, Move, Reason};
 
-/// A move that a shard needs. The order is that of urgency.
+/// A move that a shard requires. Ordered by urgency.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RequiredMove {
     reason: Reason,
-    /// Copies that are not lost. A shard with fewer comes first.
+    /// Number of replicas that are not lost. Shards with fewer come first.
     live_replicas: usize,
     shard: usize,
-    /// Which of the shard's copies is replaced.
+    /// Index of the replica to replace.
     replica_index: Option<usize>,
 }
 
 impl LoadModel {
-    /// What shards need, the most urgent first. A need stays until its move has ended.
+    /// Returns the required moves, most urgent first. A move remains required until it has
+    /// finished.
     pub(super) fn required_moves(&self) -> Vec<RequiredMove> {
         let required = (0..self.shards.len()).filter_map(|shard| self.required_move(shard));
         let mut required: Vec<RequiredMove> = required.collect();
@@ -27,7 +28,7 @@ impl LoadModel {
         required
     }
 
-    /// The most urgent need of a shard, if any node can meet it.
+    /// Returns a shard's most urgent required move, if any node can be its target.
     fn required_move(&self, shard: usize) -> Option<RequiredMove> {
         let ShardReplicas {
             replicas,
@@ -63,8 +64,8 @@ impl LoadModel {
         Some(required)
     }
 
-    /// Whether a shard can get one more copy, and there are still nodes for the copies that must leave theirs.
-    /// Otherwise a cluster with few nodes could never replace one.
+    /// Whether a shard can add a replica and still have targets for the replicas on leaving nodes.
+    /// Without this check, a small cluster could never replace a node.
     fn has_spare_node(&self, replicas: &[(ReplicaId, usize)]) -> bool {
         let count = |predicate: fn(&NodeLoad) -> bool| {
             let nodes = replicas.iter().map(|replica| &self.nodes[replica.1]);
@@ -75,7 +76,7 @@ impl LoadModel {
             > count(|node| node.accepts_replicas) + count(|node| node.state == AdminState::Leaving)
     }
 
-    /// The copy of a shard that should move to another zone.
+    /// Returns the shard's replica that should move to another zone, if any.
     fn crowded_replica(&self, shard: usize) -> Option<usize> {
         let replicas = &self.shards[shard].replicas;
         (0..replicas.len()).find(|&replica| {
@@ -89,7 +90,7 @@ impl LoadModel {
         })
     }
 
-    /// Starts the move that a shard needs, unless other moves of the shard or of the nodes must end first.
+    /// Starts a required move, unless other moves of the shard or its nodes must finish first.
     pub(super) fn start(&mut self, required: RequiredMove) -> Option<(Move, Reason)> {
         let from = required
             .replica_index
@@ -103,7 +104,8 @@ impl LoadModel {
         Some(self.record_move(required.reason, required.shard, required.replica_index, to))
     }
 
-    /// Starts moves from the most loaded nodes to the least loaded ones, one from each node.
+    /// Starts moves from the most loaded nodes to the least loaded ones, at most one per source
+    /// node.
     pub(super) fn rebalance(&mut self) -> Vec<(Move, Reason)> {
         let mut hosted = vec![Vec::new(); self.nodes.len()];
         for (shard, replicas) in self.shards.iter().enumerate() {
@@ -111,7 +113,7 @@ impl LoadModel {
                 hosted[*node].push((shard, replica));
             }
         }
-        // A preferred leader moves last, because it would have to hand over the leadership.
+        // Preferred leaders move last, because moving one requires a leader transfer.
         for hosted in &mut hosted {
             hosted.sort_by_key(|(_, replica)| *replica == 0);
         }
@@ -128,7 +130,8 @@ impl LoadModel {
         moves.collect()
     }
 
-    /// Moves a copy to a node with at least two replicas fewer, if there is one and the zones stay as even as they are.
+    /// Moves a replica to a node with at least two fewer replicas, if one exists and the zone
+    /// spread does not get worse.
     fn try_offload(
         &mut self,
         source: usize,
@@ -137,7 +140,8 @@ impl LoadModel {
     ) -> Option<(Move, Reason)> {
         let load_max = self.nodes[source].load.checked_sub(2)?;
         let to = self.choose_target(shard, Some(replica), load_max)?;
-        // The source may be in a zone where no node takes copies now. Then every other zone may have more copies.
+        // If no node in the source's zone currently accepts replicas, every other zone may be more
+        // crowded.
         let remaining = self.remaining_nodes(shard, Some(replica));
         let crowding_of = |node: usize| self.zone_crowding(&remaining, self.nodes[node].zone);
         let is_even = crowding_of(to) <= crowding_of(source);
@@ -148,8 +152,9 @@ impl LoadModel {
         self.nodes[node].outgoing < self.moves_per_node
     }
 
-    /// The node that should get a copy of a shard: one of the least loaded in the zones with the fewest copies. `None`
-    /// if the shard cannot move now, or no such node has at most `load_max` replicas.
+    /// Chooses the target node for a replica: one of the least loaded nodes in the zones with the
+    /// fewest replicas. Returns `None` if the shard cannot move now, or if all such nodes have more
+    /// than `load_max` replicas.
     fn choose_target(&self, shard: usize, moving: Option<usize>, load_max: usize) -> Option<usize> {
         let remaining = self.remaining_nodes(shard, moving);
         let ShardReplicas {
@@ -166,7 +171,7 @@ impl LoadModel {
         let is_new = |node: usize| replicas.iter().all(|replica| replica.1 != node);
         let mut best: Vec<(usize, usize)> = Vec::new();
         for &(min_load, zone) in &self.open_zones {
-            // Ends when no later zone has a better node, or when there are two equals: then the ring decides.
+            // Stop once no later zone can have a better node, or on a tie, which the ring breaks.
             let best_load = |index: usize| best.get(index).map_or(usize::MAX, |(load, _)| *load);
             if min_load > best_load(0).min(load_max) || min_load == best_load(1) {
                 break;
@@ -193,7 +198,7 @@ impl LoadModel {
         })
     }
 
-    /// Counts a new move among those under way.
+    /// Records a new move as active.
     fn record_move(
         &mut self,
         reason: Reason,

@@ -1,7 +1,8 @@
-//! The accounts of an app's own users, and the devices that its tokens add.
+//! Accounts of an app's own users, and the devices that the app's tokens add.
 //!
-//! A node has checked the token's signature. The shard decides whether the token is still valid, and remembers it for as long as it can
-//! be. So a token adds one device, whichever nodes it is shown to.
+//! A node has already verified the token's signature. The shard checks that the token is still
+//! valid and remembers it for as long as it could be. A token therefore adds only one device, no
+//! matter how many nodes it is presented to.
 
 use roost_base::types::APP_USER_PREFIX;
 use roost_proto::accounts::Profile;
@@ -14,17 +15,18 @@ use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection, 
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Maximum age of a token of the app, or its remaining life if it has no `iat`. Beyond it a login gets
-/// `UNAUTHENTICATED`.
+/// Maximum age of an app token, or its maximum remaining lifetime if it has no `iat`. Logins beyond
+/// this limit get `UNAUTHENTICATED`.
 pub const TOKEN_LIFE_MAX_MS: u64 = 10 * 60 * 1000;
 
-/// How far the clock of the app's backend may be ahead.
+/// Tolerated clock skew of the app's backend.
 const BACKEND_CLOCK_SKEW_MS: u64 = 60 * 1000;
 
-/// Tokens with which one user logs in within their life. A further one gets `TOO_MANY_REQUESTS`.
+/// Maximum number of tokens that one user can log in with during a token lifetime. Further logins
+/// get `TOO_MANY_REQUESTS`.
 const USED_TOKENS_MAX: usize = 32;
 
-/// Creates the account if there is none, adds the device if there is one, and sets the user's name.
+/// Creates the account if needed, adds the device if one is given, and sets the user's name.
 pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddAppUser) -> Result<Outcome, Error> {
     if !add.user.starts_with(APP_USER_PREFIX) {
         return Ok(rejected(Code::Invalid, "this is no user of the app"));
@@ -49,10 +51,10 @@ pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddAppUser) -> Result<Ou
     Ok(outcome)
 }
 
-/// Checks the end of a token's life. Both times are milliseconds since the Unix epoch.
+/// Validates a token's expiry time. Both times are in milliseconds since the Unix epoch.
 ///
 /// # Errors
-/// `UNAUTHENTICATED` if the token has expired, or lives too long.
+/// `UNAUTHENTICATED` if the token has expired or its lifetime is too long.
 pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
     let reason = match expires_ms.saturating_sub(now_ms) {
         0 => "the token has expired",
@@ -62,7 +64,7 @@ pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
     Err(rejection(Code::Unauthenticated, reason))
 }
 
-/// Adds the device of a token. The inner error is the answer to a token that changes nothing.
+/// Adds the token's device. The inner error is the outcome for a token that changes nothing.
 fn log_in(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,

@@ -1,7 +1,8 @@
-//! Contact lists (RFC 6121), and what other people see of a user.
+//! Contact lists (RFC 6121) and user profiles.
 //!
-//! Each of two people has an entry for the other one, often in another shard. When one of them asks, allows or ends that one sees
-//! when the other is online, the word changes the own entry, travels through the outbox, and changes the other entry.
+//! Two users each have an entry for the other, often in different shards. When one of them
+//! requests, approves or cancels a presence subscription, the action updates their own entry,
+//! travels through the outbox, and then updates the peer's entry.
 
 use std::mem::take;
 
@@ -20,13 +21,14 @@ use crate::shard::queue::notices;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// People in one contact list. A further one gets `QUEUE_FULL`.
+/// Maximum number of contacts per user. Adding more gets `QUEUE_FULL`.
 const CONTACTS_MAX: u32 = 2000;
 
-/// Open questions of people who are not in the list. Further ones are dropped.
+/// Maximum number of pending subscription requests from users who are not in the contact list.
+/// Further requests are dropped.
 const SUBSCRIPTION_REQUESTS_MAX: u32 = 500;
 
-/// A change of a user's entry for another person.
+/// A change to a user's entry for a peer.
 struct ContactChange<'a> {
     name: &'a str,
     user: User,
@@ -35,7 +37,7 @@ struct ContactChange<'a> {
     after: Contact,
 }
 
-/// Adds a person to the contact list, changes the entry, or removes it.
+/// Adds, updates or removes a contact.
 pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetContact) -> Result<Outcome, Error> {
     let mut change = match begin_change(ctx, &set.user, set.by_device, &set.peer)? {
         Ok(change) => change,
@@ -55,7 +57,7 @@ pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetContact) -> Result<Ou
     commit_change(ctx, change, &final_actions)
 }
 
-/// Asks, allows or ends that one of two people sees when the other is online.
+/// Requests, approves or cancels a presence subscription.
 pub(crate) fn subscribe(
     ctx: &mut ApplyContext<'_, '_>,
     subscribe: &Subscribe,
@@ -72,7 +74,7 @@ pub(crate) fn subscribe(
     }
 }
 
-/// Takes the word of another person. False if the account does not exist.
+/// Handles a subscription action from a peer. Returns false if the account does not exist.
 pub(crate) fn handle_subscription(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -92,7 +94,8 @@ pub(crate) fn handle_subscription(
     let mut after = before.clone();
     let action = update.action();
     if action == Subscription::Subscribe && before.is_subscriber {
-        // The person has forgotten the answer, or has a new account. Without room the person has to ask again.
+        // The peer has lost the approval or has a new account. If the outbox is full, the peer has
+        // to repeat the request.
         outbox::enqueue_subscription(ctx, name, peer, &[Subscription::Subscribed])?;
         return Ok(true);
     }
@@ -110,9 +113,9 @@ pub(crate) fn handle_subscription(
     Ok(true)
 }
 
-/// Compares a user's entry with the entry that the other person (`theirs.user`) has for the user.
-/// The other person is told to drop each subscription or request that the user's entry lacks, and
-/// their open request is asked again. Returns false if the account does not exist.
+/// Reconciles a user's entry with the entry that the peer (`theirs.user`) has for the user. The
+/// peer is notified to drop any subscription or request that the user's entry lacks, and the peer's
+/// pending request is replayed. Returns false if the account does not exist.
 pub(crate) fn reconcile(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -133,12 +136,12 @@ pub(crate) fn reconcile(
     if theirs.is_subscribed && !ours.is_subscriber {
         replies.push(Subscription::Unsubscribed);
     }
-    // If the user still asks, the check in the other direction repeats the request.
+    // If the user's request is still pending, the check in the other direction replays it.
     let is_stale = theirs.is_subscriber && !ours.is_subscribed || theirs.is_pending_in;
     if is_stale && !ours.is_pending_out {
         replies.push(Subscription::Unsubscribe);
     }
-    // Without room the entries keep differing until one of the two changes theirs.
+    // If the outbox is full, the entries stay inconsistent until either user changes theirs.
     outbox::enqueue_subscription(ctx, name, peer, &replies)?;
     if !theirs.is_pending_out {
         return Ok(true);
@@ -150,7 +153,7 @@ pub(crate) fn reconcile(
     handle_subscription(ctx, name, &request)
 }
 
-/// Sets what other people see of the user.
+/// Sets the user's profile.
 pub(crate) fn set_profile(
     ctx: &mut ApplyContext<'_, '_>,
     set: &SetProfile,
@@ -166,7 +169,7 @@ pub(crate) fn set_profile(
     Ok(done(false))
 }
 
-/// The entry as a device may change it, or the rejection.
+/// Loads an entry for modification by a device, or returns the rejection.
 fn begin_change<'a>(
     ctx: &mut ApplyContext<'_, '_>,
     name: &'a str,
@@ -191,7 +194,7 @@ fn begin_change<'a>(
     }))
 }
 
-/// Stores a change that the user has made, and tells the other person these words.
+/// Stores a change made by the user and sends `actions` to the peer.
 fn commit_change(
     ctx: &mut ApplyContext<'_, '_>,
     change: ContactChange<'_>,
@@ -213,7 +216,8 @@ fn load_contact(ctx: &ApplyContext<'_, '_>, name: &str, peer: &str) -> Result<Co
     Ok(contact.unwrap_or_default())
 }
 
-/// The row that counts the user's entries, after the change. `None` if there is no room.
+/// Returns the account row with its entry counts updated for the change, or `None` if a limit would
+/// be exceeded.
 fn updated_counts(
     ctx: &ApplyContext<'_, '_>,
     change: &ContactChange<'_>,
@@ -230,7 +234,7 @@ fn updated_counts(
     Ok(has_capacity.then_some(row))
 }
 
-/// Where an entry is counted. `None`: it needs no row.
+/// Returns the counter that an entry belongs to, or `None` if the entry needs no row.
 fn counter_for<'r>(row: &'r mut AccountRow, contact: &Contact) -> Option<&'r mut u32> {
     match (contact.is_listed, contact.is_pending_in) {
         (true, _) => Some(&mut row.contacts),
@@ -239,7 +243,8 @@ fn counter_for<'r>(row: &'r mut AccountRow, contact: &Contact) -> Option<&'r mut
     }
 }
 
-/// Stores a changed entry, and tells the user's devices. `word` is what the other person has said.
+/// Stores a changed entry and notifies the user's devices. `action` is the action received from the
+/// peer.
 fn store(
     ctx: &mut ApplyContext<'_, '_>,
     change: ContactChange<'_>,
@@ -272,14 +277,15 @@ fn store(
     Ok(())
 }
 
-/// Changes the speaker's entry. False if the other person need not hear the word (RFC 6121, appendix A.2).
+/// Applies an action to the sender's entry. Returns false if it does not need to be routed to the
+/// peer (RFC 6121, appendix A.2).
 fn apply_outbound(contact: &mut Contact, action: Subscription) -> bool {
     match action {
         Subscription::Unspecified => false,
         Subscription::Subscribe => {
             contact.is_listed = true;
             contact.is_pending_out = !contact.is_subscribed;
-            // A speaker who sees the listener may ask again: the listener's account may be a new one.
+            // An existing subscriber may repeat the request, because the peer's account may be new.
             true
         }
         Subscription::Subscribed => {
@@ -297,7 +303,7 @@ fn apply_outbound(contact: &mut Contact, action: Subscription) -> bool {
     }
 }
 
-/// Changes the listener's entry (RFC 6121, appendix A.3).
+/// Applies an action to the recipient's entry (RFC 6121, appendix A.3).
 fn apply_inbound(contact: &mut Contact, action: Subscription) {
     match action {
         Subscription::Unspecified => {}

@@ -1,10 +1,11 @@
 //! The devices of an account.
 //!
-//! A device that is added with a code or by another device joins an existing account. An administrator's command also
-//! creates the account. Registering a phone number replaces all devices, and the new one gets what is queued.
+//! A device added with a link code or by another device joins an existing account. An
+//! administrator's command also creates the account. Registering a phone number replaces all
+//! devices, and the new device receives the queued messages.
 //!
-//! While a user has several devices, a job looks for those that were not connected for a long time. Otherwise entries would
-//! wait for such a device until they expire.
+//! While a user has multiple devices, a job checks for devices that have been offline for a long
+//! time. Otherwise entries would be retained for such a device until they expire.
 
 use roost_proto::storage::{
     AccountRow, AddDevice, Device, DeviceOutcome, Outcome, Register, RemoveDevice, RenameDevice,
@@ -21,7 +22,7 @@ use crate::shard::queue::notices::DeviceChange;
 use crate::shard::queue::{acks, delivery_receipts, notices, receipts};
 use crate::storage::Error;
 
-/// Adds a device. A repeated call with the same key gets the same answer.
+/// Adds a device. Retrying with the same key returns the same outcome.
 pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddDevice) -> Result<Outcome, Error> {
     match resolve_account(ctx, add)? {
         Ok(user) => add_to_account(ctx, user, add, false),
@@ -29,8 +30,8 @@ pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddDevice) -> Result<Out
     }
 }
 
-/// Adds a device to this account. A device that comes `by_token` takes the place of the one that was away for longest if the account is
-/// full, because its user may have no other device at hand to remove one.
+/// Adds a device to the given account. If the account is full, a device added `by_token` replaces
+/// the least recently seen one, because the user may have no other device from which to remove it.
 pub(crate) fn add_to_account(
     ctx: &mut ApplyContext<'_, '_>,
     mut user: User,
@@ -70,7 +71,8 @@ pub(crate) fn add_to_account(
             delivery_receipts::skip_newest(&mut user, seq);
         }
     }
-    // A further device gets what no device has received. The first one gets all that was kept.
+    // An additional device receives only undelivered entries. The first device receives everything
+    // that was retained.
     if !user.devices.is_empty() {
         device.cursor_seq = user.delivered_seq.max(user.done_seq);
         device.receipt_revision = user.next_revision - 1;
@@ -81,8 +83,8 @@ pub(crate) fn add_to_account(
     Ok(outcome)
 }
 
-/// Replaces all devices of a phone number's account by a new one, and creates the account if there is none. What is queued
-/// goes to the new device. `user` is the account's row.
+/// Replaces all devices of a phone number's account with a new one, creating the account if needed.
+/// Queued entries go to the new device. `user` is the account's row.
 pub(crate) fn replace_all(
     ctx: &mut ApplyContext<'_, '_>,
     register: &Register,
@@ -110,7 +112,7 @@ pub(crate) fn replace_all(
     Ok(outcome)
 }
 
-/// The answer for a device that exists.
+/// Returns the outcome for a device that was added.
 pub(crate) fn device_outcome(user: &User, device: &Device) -> Outcome {
     Outcome::from(outcome::Outcome::Device(DeviceOutcome {
         device: device.device,
@@ -119,7 +121,7 @@ pub(crate) fn device_outcome(user: &User, device: &Device) -> Outcome {
     }))
 }
 
-/// Removes a device. Entries no longer wait for it.
+/// Removes a device. Entries are no longer retained for it.
 pub(crate) fn remove(
     ctx: &mut ApplyContext<'_, '_>,
     remove: &RemoveDevice,
@@ -127,7 +129,7 @@ pub(crate) fn remove(
     let Some(mut user) = ctx.txn.user(&remove.user)? else {
         return Ok(rejected(Code::NotFound, "no such account"));
     };
-    // This comes before the check of `by_device`, because a device that has removed itself may repeat the command.
+    // Checked before `by_device`, because a device that removed itself may retry the command.
     let Some(index) = user.devices.iter().position(|d| d.name == remove.name) else {
         return Ok(done(false));
     };
@@ -140,7 +142,7 @@ pub(crate) fn remove(
     Ok(done(false))
 }
 
-/// Gives a device another name.
+/// Renames a device.
 pub(crate) fn rename(
     ctx: &mut ApplyContext<'_, '_>,
     rename: &RenameDevice,
@@ -160,13 +162,14 @@ pub(crate) fn rename(
             Code::AlreadyExists,
             "another device has this name",
         )),
-        // The command was applied before, or the name is the same.
+        // The command was already applied, or the name is unchanged.
         (_, Some(_)) => Ok(done(false)),
         (None, None) => Ok(rejected(Code::NotFound, "no such device")),
     }
 }
 
-/// Notes that a device is connected today or is back after a wake-up, or that its user has just left.
+/// Records that a device connected today, that it reconnected after a push notification, or that
+/// its user just went offline.
 pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Result<Outcome, Error> {
     if touch.has_left && ctx.device(&touch.user, touch.device)?.is_some() {
         let row = AccountRow {
@@ -186,8 +189,8 @@ pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Resu
     Ok(done(false))
 }
 
-/// Removes the devices that were not connected for `limits.device_idle_max_ms`, but never the one that was connected last.
-/// This is the work of the user's `check_devices` job, which is deleted already.
+/// Removes devices that have been offline for `limits.device_idle_max_ms`, except the most recently
+/// seen one. Runs as the user's `check_devices` job, which has already been deleted.
 pub(crate) fn remove_idle(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
     let Some(mut user) = ctx.account(name)? else {
         return Ok(());
@@ -209,7 +212,7 @@ pub(crate) fn remove_idle(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<
     }
 }
 
-/// Removes the device that was not connected for the longest time, and returns the user.
+/// Removes the least recently seen device and returns the updated user.
 fn remove_oldest(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -223,7 +226,7 @@ fn remove_oldest(
     Ok(ctx.account(name)?.expect("`leave` has stored the user"))
 }
 
-/// The account that a new device joins, or the answer if it joins none.
+/// Returns the account that a new device joins, or the command's outcome if it joins none.
 fn resolve_account(
     ctx: &mut ApplyContext<'_, '_>,
     add: &AddDevice,
@@ -242,7 +245,7 @@ fn resolve_account(
     if add.link_hash.is_empty() {
         return lifecycle::get_or_create(ctx, &add.user);
     }
-    // The answer does not tell whether the account exists.
+    // The response does not reveal whether the account exists.
     let is_valid = settings::is_link_valid(ctx, &add.user, &add.link_hash)?;
     Ok(match account.filter(|_| is_valid) {
         Some(user) if user.suspended => Err(rejected(Code::Suspended, "the account is suspended")),
@@ -254,7 +257,8 @@ fn resolve_account(
     })
 }
 
-/// Ends what a user's rows keep for removed devices, and stores the user. With `change`, the remaining devices are told.
+/// Cleans up the state kept for removed devices and stores the user. If `change` is set, notifies
+/// the remaining devices.
 fn finish_removal(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -270,7 +274,7 @@ fn finish_removal(
             notices::notify_device_change(ctx, name, &mut user, device, change)?;
         }
     }
-    // The removed device may know the current code.
+    // The removed device may know the current link code.
     settings::revoke_link(ctx, name)?;
     if user.devices.is_empty() {
         settings::record_last_device_removed(ctx, name)?;
@@ -282,7 +286,7 @@ fn finish_removal(
     store(ctx, name, user)
 }
 
-/// A device with the next number. It starts with everything that is queued.
+/// Creates a device with the next number. Its cursor starts before all queued entries.
 fn new_device(
     ctx: &ApplyContext<'_, '_>,
     user: &mut User,
@@ -301,7 +305,8 @@ fn new_device(
     }
 }
 
-/// Stores a new user, or one whose devices have changed, and everything that follows from their number.
+/// Stores a user that is new or whose devices have changed, and updates everything that depends on
+/// the device count.
 pub(crate) fn store(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -325,7 +330,7 @@ pub(crate) fn store(
     Ok(())
 }
 
-/// Plans the search for idle devices, if the user has several devices. The caller stores `user`.
+/// Schedules the idle device check if the user has multiple devices. The caller stores `user`.
 fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
     let is_needed = user.devices.len() > 1;
     match user.device_check {
@@ -347,8 +352,9 @@ fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut Us
     }
 }
 
-/// When a device counts as idle, unless it connects before. The shard does not know whether a
-/// device was in use before `Applied.resumed_ms`, so that time does not count.
+/// Returns the time at which a device becomes idle unless it connects first. Time before
+/// `Applied.resumed_ms` does not count, because the shard cannot know whether the device was in use
+/// then.
 fn idle_deadline_ms(ctx: &ApplyContext<'_, '_>, device: &Device) -> u64 {
     let seen_until_ms = (u64::from(device.last_seen_day) + 1) * DAY_MS;
     let seen_until_ms = seen_until_ms.max(ctx.applied.resumed_ms);

@@ -1,8 +1,9 @@
-//! What remains of an account after its erasure: a hash of the user id, with the numbers that a later account of the same
-//! id must not use again.
+//! The tombstone of an erased account: a hash of the user id, and the numbers that a later account
+//! with the same id must not reuse.
 //!
-//! Rows of other users that remember this user (ids, chains, read marks) hold the same hash, and disappear when their time
-//! is over. The user's name is left only in what other users have not fetched yet: messages and receipts.
+//! Other users' rows that refer to this user (dedup entries, producers, read marks) hold the same
+//! hash and are deleted when they expire. The user id itself remains only in messages and receipts
+//! that other users have not fetched yet.
 
 use roost_proto::storage::{AccountRow, FormerAccount, User};
 
@@ -10,13 +11,14 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 use crate::storage::keys::{self, Key};
 
-/// Deletes everything that is stored under the user's id. Entries and receipts are gone already, because they are counted
-/// and their senders must be told.
+/// Deletes everything stored under the user's id. Entries and receipts are already gone, because
+/// they are counted and their senders must be notified.
 pub(crate) fn erase(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &User) -> Result<(), Error> {
     let home = ctx.home();
     let account: Option<AccountRow> = ctx.txn.row(&Key::AccountRow(home, name))?;
     ctx.txn.delete_hot::<User>(&Key::User(home, name));
-    // Ranges, because the store removes the bytes of deleted ranges from its files within a stated time.
+    // Use range deletes, because the store purges deleted ranges from its files within a stated
+    // deadline.
     for range in keys::rows_of_user(home, name) {
         ctx.txn.delete_range(range);
     }
@@ -31,13 +33,14 @@ pub(crate) fn erase(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &User) -> 
     Ok(())
 }
 
-/// Whether there was an account of this user id, and no account was created since.
+/// Whether an account with this user id was erased and has not been recreated.
 pub(crate) fn was_erased(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<bool, Error> {
     Ok(load_tombstone(ctx, name)?.is_some())
 }
 
-/// The row of a new account, which continues from an erased one. Call [`undo`] when the row is stored. An account that a recovery
-/// has lost may have had the numbers after those.
+/// Returns the row for a new account, continuing the numbering of any erased one. Call
+/// [`clear_tombstone`] when storing the row. An account lost in a recovery may have used the
+/// numbers that follow the tombstone's.
 pub(crate) fn new_user(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<User, Error> {
     let tombstone = load_tombstone(ctx, name)?.unwrap_or_default();
     let first = ctx.applied.skipped_numbers;
@@ -48,13 +51,13 @@ pub(crate) fn new_user(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<User, E
             .max(ctx.applied.skipped_devices)
             .max(1),
         next_seq: 1,
-        // Revisions do not start at 1 again, because an acknowledgement of receipts names no incarnation.
+        // Revisions do not restart at 1, because receipt acks carry no incarnation.
         next_revision: tombstone.next_revision.max(first).max(1),
         ..User::default()
     })
 }
 
-/// Deletes what remained of the account before, because the new account's row holds its numbers.
+/// Deletes the previous account's tombstone, now that the new account's row holds its numbers.
 pub(crate) fn clear_tombstone(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,

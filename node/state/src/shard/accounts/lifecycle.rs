@@ -1,8 +1,9 @@
-//! The life of accounts.
+//! Account creation and removal.
 //!
-//! A device number is never used again, not even after the account was removed and created again. Creating an account
-//! again raises its incarnation and starts a new queue. The rows of a removed account are deleted in bounded steps. Then
-//! only these numbers remain, under a hash of the user id ([`erasure`]), and the account can be created again.
+//! Device numbers are never reused, even after an account is removed and recreated. Recreating an
+//! account increments its incarnation and starts a new queue. The rows of a removed account are
+//! deleted in bounded steps. After that, only these numbers remain, under a hash of the user id
+//! ([`erasure`]), and the account can be recreated.
 
 use roost_base::types::UserId;
 use roost_proto::storage::{Outcome, RemoveAccount, Trim, User};
@@ -17,8 +18,8 @@ use crate::shard::groups::memberships;
 use crate::shard::queue::{acks, cleanup_schedule, delivery_receipts, receipts};
 use crate::storage::Error;
 
-/// An account that an administrator or a phone number's owner adds a device to. If there is none, a new incarnation. An
-/// earlier account of the same name must be deleted completely first.
+/// Returns the account to which an administrator or a phone number's owner adds a device, or a new
+/// incarnation if there is none. Any earlier account with the same id must be fully deleted first.
 pub(crate) fn get_or_create(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -34,7 +35,8 @@ pub(crate) fn get_or_create(
     })
 }
 
-/// Removes an account with all its data. Senders of undelivered messages are told that these have expired.
+/// Removes an account and all its data. Senders of undelivered messages are notified that those
+/// have expired.
 pub(crate) fn remove_account(
     ctx: &mut ApplyContext<'_, '_>,
     remove: &RemoveAccount,
@@ -42,7 +44,7 @@ pub(crate) fn remove_account(
     let user = ctx.txn.user(&remove.user)?;
     let Some(user) = user.filter(|user| !user.is_group) else {
         return Ok(if erasure::was_erased(ctx, &remove.user)? {
-            // The command was applied before.
+            // The command was already applied.
             done(false)
         } else {
             rejected(Code::NotFound, "no such account")
@@ -64,7 +66,7 @@ pub(crate) fn remove_account(
     self::remove(ctx, &remove.user, user)
 }
 
-/// Removes an account, whoever wants it.
+/// Removes an account without checking authorization.
 pub(crate) fn remove(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -95,7 +97,7 @@ pub(crate) fn remove(
     Ok(done(false))
 }
 
-/// Deletes the next step of rows that are no longer needed.
+/// Deletes the next batch of rows that are no longer needed.
 pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &Trim) -> Result<Outcome, Error> {
     let Some(mut user) = ctx.txn.user(&trim.user)?.filter(|user| user.trimming) else {
         return Ok(done(false));
@@ -116,12 +118,12 @@ pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &Trim) -> Result<Outcom
     })
 }
 
-/// What is left after a cleaning step.
+/// Result of a cleanup step.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CleanupStatus {
     Done,
     More,
-    /// This step has changed nothing: senders cannot be told yet, because the outbox is full.
+    /// The step made no progress, because the outbox is full and senders cannot be notified yet.
     Blocked,
 }
 
@@ -137,7 +139,7 @@ fn run_cleanup(
     Ok(if receipts_trimmed && acks::is_settled(user) {
         CleanupStatus::Done
     } else if receipts_trimmed && *user == before {
-        // This step has changed nothing, so the same step would change nothing again.
+        // The step made no progress, so repeating it would not either.
         CleanupStatus::Blocked
     } else {
         CleanupStatus::More

@@ -1,7 +1,8 @@
-//! The lookup budget: the number of users about whom a user may learn whether they have an account.
+//! The lookup budget, which limits how many user ids a user can test for an account.
 //!
-//! Each peer is charged once, so a user can look up an address book again, or create groups from
-//! it, for free. The budget is in the state, because each new leader would otherwise refill it.
+//! Each peer is charged only once, so looking up an address book again, or creating groups from it,
+//! is free. The budget is part of the replicated state, because every new leader would otherwise
+//! refill it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,10 +19,11 @@ use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Maximum number of remembered peers per user, 8 bytes each. Beyond it the oldest are dropped.
+/// Maximum number of already charged peers tracked per user, at 8 bytes each. Beyond this limit the
+/// oldest are dropped.
 const CHARGED_PEERS_MAX: usize = 8_192;
 
-/// Returns the hash under which `user` remembers `peer`.
+/// Returns the hash under which `peer` is recorded for `user`.
 #[must_use]
 pub fn lookup_hash(secret: &ClusterSecret, user: &str, peer: &str) -> u64 {
     secret.hash_u64("lookup", &[user.as_bytes(), peer.as_bytes()])
@@ -45,7 +47,7 @@ pub fn too_many_lookups(wait_ms: u64) -> Rejection {
     }
 }
 
-/// Charges the peers that the user has not paid for yet.
+/// Charges the user for each peer that has not been charged yet.
 pub(crate) fn look_up(ctx: &mut ApplyContext<'_, '_>, lookup: &LookUp) -> Result<Outcome, Error> {
     if ctx.account(&lookup.user)?.is_none() {
         return Ok(rejected(Code::NotFound, "no such account"));
@@ -75,7 +77,7 @@ pub(crate) fn look_up(ctx: &mut ApplyContext<'_, '_>, lookup: &LookUp) -> Result
     }
     let wait_ms = lookup_wait_ms(&account, ctx.now());
     if wait_ms > 0 && wait_before_ms == 0 {
-        // The sessions learn from their new attachments that they are restricted.
+        // Sessions learn that they are restricted when they reattach.
         ctx.reattach(&lookup.user);
     }
     Ok(if wait_ms > 0 && lookup.has_happened {

@@ -1,4 +1,5 @@
-//! The files that users send. The shard knows them, and its nodes have their bytes apart from the state (`roost_cluster::blobs`).
+//! Files sent by users. The shard stores their metadata; its nodes store the contents outside the
+//! replicated state (`roost_cluster::blobs`).
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -15,25 +16,26 @@ use crate::shard::queue::message_index;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// What a file counts for at least, because it takes a row and a block on each disk.
+/// Minimum size charged for a file, because each takes a row and a block on every disk.
 const CHARGED_BYTES_MIN: u64 = 64 << 10;
 
-/// How long an upload may take.
+/// Maximum duration of an upload.
 const UPLOAD_MAX_MS: u64 = DAY_MS;
 
-/// Maximum number of devices in the list of those that have released a file: eight for each member of a group of 1,024. Beyond
-/// it, the file stays until its time is over.
+/// Maximum number of devices recorded as having released a file: eight per member of a 1,024-member
+/// group. Beyond this limit, the file is kept until it expires.
 const RELEASED_MAX: usize = 8_192;
 
-/// Files that one job looks at.
+/// Maximum number of files that one expiry job scans.
 const PASS_FILES_MAX: usize = 1_024;
 
-/// The times at which files end are rounded up to seconds, and by one more second for each MiB of a user's files, up to ten minutes. So the
-/// files of a user who has many are not looked at for each of them.
+/// File expiry times are rounded up to a granularity of one second, plus one second per MiB of the
+/// user's files, up to ten minutes. This avoids rescanning a large set of files for each one that
+/// expires.
 const ROUNDING_MS: u64 = 1_000;
 const ROUNDING_SECONDS_MAX: u64 = 10 * 60;
 
-/// One step in the life of a file.
+/// Applies one state transition to a file.
 pub(crate) fn change(
     ctx: &mut ApplyContext<'_, '_>,
     change: &ChangeMedia,
@@ -108,14 +110,14 @@ pub(crate) fn change(
             delete_sent_index(ctx, user, &existing);
             settings::put(ctx, user, &account);
         }
-        // The command was applied before.
+        // The command was already applied.
         _ => {}
     }
     Ok(done(false))
 }
 
-/// Deletes the files of a user whose time is over: a bounded number, and then the next job continues. This is the work of the user's job,
-/// which is deleted already.
+/// Deletes a bounded number of a user's expired files; the next job continues from there. Runs as
+/// the user's job, which has already been deleted.
 pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: &str) -> Result<(), Error> {
     if ctx.account(user)?.is_none() {
         return Ok(());
@@ -154,14 +156,14 @@ pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: &str) -> Result
     Ok(())
 }
 
-/// Whether a message has a file, or takes an earlier message back, which may have one.
+/// Whether a message has a file, or redacts an earlier message that may have one.
 pub(crate) fn may_affect_file(envelope: &Envelope) -> bool {
     let relates_to = envelope.relates_to.as_deref();
     relates_to.is_some_and(|relates_to| relates_to.relation() == Relation::Deletion)
         || file_id(envelope).is_some()
 }
 
-/// Notes to which message a file belongs. `envelope` is the copy for its sender.
+/// Records which message a file belongs to. `envelope` is the sender's copy.
 pub(crate) fn record_sent(
     ctx: &mut ApplyContext<'_, '_>,
     user: &str,
@@ -187,7 +189,8 @@ pub(crate) fn record_sent(
     Ok(())
 }
 
-/// Deletes the file of the user's message with this place, in the conversation of `envelope`.
+/// Deletes the file of the user's message with the given message ref, in the conversation of
+/// `envelope`.
 pub(crate) fn delete_for_message(
     ctx: &mut ApplyContext<'_, '_>,
     user: &str,
@@ -217,7 +220,8 @@ fn delete_sent_index(ctx: &mut ApplyContext<'_, '_>, user: &str, media: &Media) 
     }
 }
 
-/// The id of the file that a message has. Ids are hexadecimal digits; another text may not be part of a key.
+/// Returns the id of a message's file. Ids are hexadecimal; arbitrary text must not become part of
+/// a key.
 fn file_id(envelope: &Envelope) -> Option<String> {
     let body = envelope.body.clone();
     let file = match envelope.kind() {
@@ -229,7 +233,7 @@ fn file_id(envelope: &Envelope) -> Option<String> {
     (!id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric())).then_some(id)
 }
 
-/// Lets a file end at this time. The caller stores `account`.
+/// Schedules the expiry of a file at the given time. The caller stores `account`.
 fn schedule_expiry_by(
     ctx: &mut ApplyContext<'_, '_>,
     user: &str,
@@ -247,7 +251,7 @@ fn update_next_expiry(account: &mut AccountRow, expires_ms: u64) {
     };
 }
 
-/// Plans the job for the next file that ends, unless it is planned for earlier.
+/// Schedules the job for the next file expiry, unless it is already scheduled earlier.
 fn schedule_expiry(ctx: &mut ApplyContext<'_, '_>, user: &str, account: &mut AccountRow) {
     if account.media_next_ms == 0 {
         return;

@@ -1,5 +1,4 @@
-//! Accounts and everything that belongs to one: sign-up, devices, contacts, files, push targets and
-//! webhooks.
+//! Accounts and their data: sign-up, devices, contacts, files, push targets and webhooks.
 
 pub(crate) mod app_users;
 pub(crate) mod contacts;

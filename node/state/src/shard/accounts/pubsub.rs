@@ -1,6 +1,7 @@
-//! What a user publishes for the devices of others, such as the public keys of the own devices: topics with items (XEP-0163).
+//! Topics and items that a user publishes for other users' devices, such as the public keys of
+//! their own devices (XEP-0163).
 //!
-//! The shard only keeps the texts. Who may read them is decided when they are read.
+//! The shard only stores the payloads. Access control is enforced on read.
 
 use roost_proto::storage::{
     Access, AccountRow, ItemRow, Outcome, Publish, Retract, TopicOptions, TopicRow,
@@ -13,36 +14,39 @@ use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// The topic in which devices keep notes for themselves, under their numbers.
+/// Topic in which devices store private notes, keyed by device number.
 pub const DEVICE_NOTES: &str = "roost:notes";
 
-/// A second topic of such notes: the ids and places of the newest messages of XMPP apps. They change at other times.
+/// A second topic of such notes, with the ids and message refs of the latest messages of XMPP
+/// clients. It is separate because it changes at different times.
 pub const DEVICE_NAMES: &str = "roost:names";
 
-/// Topics of one user. The older form of OMEMO needs one for each device that ever was.
+/// Maximum number of topics per user. Legacy OMEMO needs one for every device that has ever
+/// existed.
 const TOPICS_MAX: u32 = 256;
 
-/// Items of one topic.
+/// Maximum number of items per topic.
 pub const ITEMS_MAX: u32 = 1024;
 
-/// Bytes of all items of a user, with their names.
+/// Maximum total size of a user's items, including their ids, in bytes.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// The options of a topic that was created without any (XEP-0163, section 3).
+/// Default options for a topic created without any (XEP-0163, section 3).
 pub const TOPIC_DEFAULT: TopicOptions = TopicOptions {
     access: Access::Contacts as i32,
     items_max: 1,
     is_quiet: false,
 };
 
-/// The options of a topic for the user's own devices alone.
+/// Options for a topic that only the user's own devices can access.
 pub const TOPIC_PRIVATE: TopicOptions = TopicOptions {
     access: Access::Owner as i32,
     items_max: ITEMS_MAX,
     is_quiet: true,
 };
 
-/// Publishes an item, or replaces it, and sets the options of its topic. Publishing the same again changes nothing.
+/// Publishes or replaces an item, and sets its topic's options. Republishing the same item is a
+/// no-op.
 pub(crate) fn publish(ctx: &mut ApplyContext<'_, '_>, publish: &Publish) -> Result<Outcome, Error> {
     let Publish {
         user, topic, item, ..
@@ -93,7 +97,7 @@ pub(crate) fn publish(ctx: &mut ApplyContext<'_, '_>, publish: &Publish) -> Resu
     Ok(done(false))
 }
 
-/// Deletes an item or a whole topic.
+/// Deletes an item or an entire topic.
 pub(crate) fn retract(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<Outcome, Error> {
     if let Err(rejection) = settings::authorize_device(ctx, &retract.user, retract.by_device)? {
         return Ok(rejection);
@@ -129,7 +133,7 @@ fn delete(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<(), Error
     Ok(())
 }
 
-/// Deletes the notes of a device that was removed.
+/// Deletes the notes of a removed device.
 pub(crate) fn remove_device(
     ctx: &mut ApplyContext<'_, '_>,
     user: &str,
@@ -147,7 +151,7 @@ pub(crate) fn remove_device(
     Ok(())
 }
 
-/// Deletes the oldest items until so many are left.
+/// Deletes the oldest items until `keep` remain.
 fn evict_oldest(
     ctx: &mut ApplyContext<'_, '_>,
     (user, topic): (&str, &str),

@@ -1,8 +1,10 @@
-//! Which devices need a wake-up through a push service.
+//! Determines which devices need a push notification.
 //!
-//! The shard does not know which devices are away. With each new message it names the devices that would need a wake-up
-//! ([`Effects::asleep`](crate::shard::Effects::asleep)), and the leader proposes `WakeDevices` for those that are not attached
-//! ([`wakes`](super::push_targets)). Only urgent messages wake a device again before it was back, and time: a push may be lost.
+//! The shard does not know which devices are offline. For each new message it reports the devices
+//! that would need a push ([`Effects::push_candidates`](crate::shard::Effects::push_candidates)),
+//! and the leader proposes `WakeDevices` for those that are not attached
+//! ([`push_targets`](super::push_targets)). Until a device reconnects, it gets another push only
+//! for an urgent message, or after a delay, because a push may be lost.
 
 use roost_base::types::{DeviceId, UserId};
 use roost_proto::storage::{Device, User, Wake};
@@ -11,10 +13,11 @@ use roost_proto::v1::{Envelope, Reference};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::timers;
 
-/// An urgent message wakes devices for this long. A caller hardly waits longer.
+/// Time during which an urgent message triggers pushes. Callers rarely wait longer.
 const URGENT_TTL_MS: u64 = 2 * 60 * 1000;
 
-/// Notes a new entry, and names the devices that need a wake-up for it if they are away. The caller stores `user`.
+/// Records a new entry and reports the devices that need a push for it if they are offline. The
+/// caller stores `user`.
 pub(crate) fn on_append(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -26,7 +29,8 @@ pub(crate) fn on_append(
     if !user.devices.iter().any(|device| device.has_push) {
         return;
     }
-    // Neither notices, copies of the user's own messages, nor changes of earlier messages wake a device.
+    // Notices, copies of the user's own messages, and changes to earlier messages do not trigger a
+    // push.
     let relates_to = envelope.relates_to.as_deref();
     let is_redaction = relates_to.is_some_and(Reference::redacts);
     if envelope.from.is_empty() || !envelope.to.is_empty() || is_redaction {
@@ -48,16 +52,16 @@ pub(crate) fn on_append(
     }
 }
 
-/// The wake-up that a device needs if it is away.
+/// The kind of push notification that an offline device needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PushKind {
-    /// A message waits.
+    /// A message is pending.
     Message,
-    /// An urgent message waits.
+    /// An urgent message is pending.
     Urgent,
 }
 
-/// What a device must be woken for, if it is away. `now_ms` is shard time.
+/// Returns the push that a device needs if it is offline. `now_ms` is shard time.
 #[must_use]
 pub fn required_push(user: &User, device: &Device, now_ms: u64) -> Option<PushKind> {
     if !device.has_push || user.suspended {
@@ -71,12 +75,13 @@ pub fn required_push(user: &User, device: &Device, now_ms: u64) -> Option<PushKi
     (has_pending_message(user, device) && device.wake_job.is_none()).then_some(PushKind::Message)
 }
 
-/// Whether a message that wakes devices waits for this one.
+/// Whether a message that triggers a push is pending for this device.
 pub(crate) fn has_pending_message(user: &User, device: &Device) -> bool {
     user.wake_seq > device.cursor_seq.max(user.done_seq)
 }
 
-/// Ends the wake-up of a device that is back: the next message may wake it again. The caller stores the user.
+/// Clears the push state of a device that has reconnected, so that the next message can wake it
+/// again. The caller stores the user.
 pub(crate) fn reset(ctx: &mut ApplyContext<'_, '_>, device: &mut Device) {
     if let Some(job) = device.wake_job.take() {
         timers::remove(ctx, job);
@@ -84,7 +89,7 @@ pub(crate) fn reset(ctx: &mut ApplyContext<'_, '_>, device: &mut Device) {
     device.urgent_again_ms = 0;
 }
 
-/// The number of the device that is woken.
+/// Returns the number of the device to wake.
 pub(crate) fn target_device(wake: &Wake) -> u32 {
     wake.target.as_ref().map_or(0, |target| target.device)
 }

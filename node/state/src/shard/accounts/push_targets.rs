@@ -1,6 +1,7 @@
-//! Plans wake-ups for sleeping devices, and keeps where each device is woken.
+//! Schedules push notifications for offline devices, and stores each device's push target.
 //!
-//! A wake-up is a job of the timetable: the leader's node asks a push service until the device is back.
+//! A push is a timer job: the leader's node keeps calling the push service until the device
+//! reconnects.
 
 use roost_base::types::{DeviceId, UserId};
 use roost_proto::accounts::PushService;
@@ -16,16 +17,17 @@ use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::engine::timers;
 use crate::storage::Error;
 
-/// How long a push service is asked to wake a device, if it does not answer.
+/// Time for which a push is retried while the push service does not respond.
 const PUSH_TTL_MS: u64 = 7 * DAY_MS;
-/// How often the pause before the next wake-up of a device that does not come back is doubled: up to 16 days.
+/// Maximum number of times that the delay between pushes doubles while a device stays offline. This
+/// caps the delay at 16 days.
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
-/// The pause between two urgent wake-ups of a device.
+/// Minimum interval between urgent pushes to a device.
 const URGENT_INTERVAL_MS: u64 = 20 * 1000;
-/// Length of a push service's token, in bytes.
+/// Maximum length of a push token, in bytes.
 pub const TOKEN_BYTES_MAX: usize = 1024;
 
-/// Plans the wake-ups of devices that are away.
+/// Schedules pushes for offline devices.
 pub(crate) fn schedule(
     ctx: &mut ApplyContext<'_, '_>,
     wake: &WakeDevices,
@@ -73,8 +75,8 @@ pub(crate) fn schedule(
     Ok(done(false))
 }
 
-/// Ends a wake-up that no push service has taken in time, or that came too late. If another message still waits, the device needs
-/// another one.
+/// Abandons a push that no push service accepted in time, or that is too late. If another message
+/// is still pending, the device needs a new push.
 pub(crate) fn abandon(ctx: &mut ApplyContext<'_, '_>, id: JobId, wake: &Wake) -> Result<(), Error> {
     if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
         && user.devices[index].wake_job == Some(id)
@@ -92,7 +94,7 @@ pub(crate) fn abandon(ctx: &mut ApplyContext<'_, '_>, id: JobId, wake: &Wake) ->
     Ok(())
 }
 
-/// Plans a wake-up for another time, unless the device is back.
+/// Reschedules a push, unless the device has reconnected.
 pub(crate) fn reschedule(
     ctx: &mut ApplyContext<'_, '_>,
     id: JobId,
@@ -110,8 +112,9 @@ pub(crate) fn reschedule(
     Ok(())
 }
 
-/// Takes note that a push service has taken a wake-up. The device may never get it, and must not wait for its messages for ever. So it is
-/// woken again after a day, and then after longer pauses, while a message waits for it.
+/// Schedules a follow-up after a push service has accepted a push. The device may never receive it,
+/// and must not miss its messages forever. While a message is pending, the push is therefore
+/// repeated after a day, and then with increasing delays.
 pub(crate) fn schedule_repeat(
     ctx: &mut ApplyContext<'_, '_>,
     id: JobId,
@@ -139,7 +142,8 @@ pub(crate) fn schedule_repeat(
     reschedule(ctx, id, JobId { due_ms, ..id }, wake, job)
 }
 
-/// Forgets a token that its push service does not know any more, unless the device has another one by now.
+/// Removes a token that its push service no longer recognizes, unless the device has replaced it
+/// already.
 pub(crate) fn remove_token(ctx: &mut ApplyContext<'_, '_>, wake: &Wake) -> Result<(), Error> {
     let row = settings::load(ctx, &wake.user)?;
     let target = wake.target.as_ref();
@@ -154,7 +158,7 @@ pub(crate) fn remove_token(ctx: &mut ApplyContext<'_, '_>, wake: &Wake) -> Resul
     }
 }
 
-/// Sets where a device is woken. Also a device with a password may do that.
+/// Sets a device's push target. Also allowed for devices that log in with a password.
 pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPush) -> Result<Outcome, Error> {
     if let Err(rejection) = settings::authorize_device(ctx, &set.user, set.by_device)? {
         return Ok(rejection);
@@ -171,7 +175,7 @@ pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPush) -> Result<Outco
     Ok(done(false))
 }
 
-/// Forgets where a removed device was woken.
+/// Deletes the push target of a removed device.
 pub(crate) fn remove_device(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,

@@ -1,7 +1,8 @@
-//! The tokens and the webhook of a service.
+//! The tokens and webhook of a service account.
 //!
-//! A service is an account with one more device, as which nodes send and receive for its program. A token is no device: no entry waits
-//! for it, and the ids of messages stay known when it is replaced.
+//! A service account is an account with one extra device, which nodes use to send and receive on
+//! behalf of the bot. A token is not a device: no entries are retained for it, and message ids stay
+//! deduplicated when it is replaced.
 
 use roost_base::types::UserId;
 use roost_proto::storage::service_change::Change;
@@ -13,13 +14,13 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::Error;
 
-/// The name of the device as which nodes act for a service.
+/// Name of the device that nodes use on behalf of a service account.
 const DEVICE_NAME: &str = "service";
 
-/// Tokens of one service. A further one gets `QUEUE_FULL`.
+/// Maximum number of tokens per service account. Adding more gets `QUEUE_FULL`.
 const SERVICE_TOKENS_MAX: usize = 16;
 
-/// Changes a service. Its account and its device are created if they are missing.
+/// Updates a service account, creating the account and its device if needed.
 pub(crate) fn change(
     ctx: &mut ApplyContext<'_, '_>,
     command: &ChangeService,
@@ -34,7 +35,7 @@ pub(crate) fn change(
     if !apply(&mut service, change) {
         return Ok(rejected(Code::QueueFull, "a service has at most 16 tokens"));
     }
-    // A mistyped name must not look like a withdrawn token.
+    // A mistyped name must not look like a successful revocation.
     if matches!(change, Change::Revoke(_)) && ctx.account(name)?.is_none() {
         return Ok(rejected(Code::NotFound, "no such account"));
     }
@@ -52,7 +53,7 @@ pub(crate) fn change(
     let mut row = settings::load(ctx, name)?;
     let webhook_device = service.webhook.as_ref().map(|_| device.device);
     let old_webhook_device = user.webhook.as_ref().map(|calls| calls.device);
-    // A repeated command plans no new call.
+    // A retried command must not schedule another call.
     if row.service.as_ref() == Some(&service) && webhook_device == old_webhook_device {
         return Ok(done(false));
     }
@@ -72,7 +73,7 @@ pub(crate) fn change(
     Ok(done(false))
 }
 
-/// False if the service would have too many tokens.
+/// Applies a change. Returns false if the service account would have too many tokens.
 fn apply(service: &mut Service, change: &Change) -> bool {
     match change {
         Change::Grant(token) => {

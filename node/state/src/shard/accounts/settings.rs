@@ -1,5 +1,5 @@
-//! Settings of an account: registration lock, code for linking a device, blocked users, suspension. They have rows of their
-//! own, because the user's row is written with nearly every message.
+//! Account settings: the registration lock, the device link code, blocked users and suspension.
+//! They are stored in separate rows because the user's row is rewritten for nearly every message.
 
 use roost_base::types::{DeviceId, UserId};
 use roost_proto::storage::{
@@ -13,32 +13,35 @@ use crate::shard::queue::notices;
 use crate::storage::Error;
 use crate::storage::keys::{self, Key};
 
-/// How long a code for linking a device is valid.
+/// Lifetime of a device link code.
 pub const LINK_TTL_MS: u64 = 5 * 60 * 1000;
 
-/// How many users an account can block. A further one gets `QUEUE_FULL`.
+/// Maximum number of users that an account can block. Blocking more gets `QUEUE_FULL`.
 const BLOCKS_MAX: u32 = 1000;
 
-/// How many former devices of an account are remembered. One that is forgotten gets `UNAUTHENTICATED` instead of
-/// `REGISTERED_ELSEWHERE`.
+/// Maximum number of former devices tracked per account. Older ones get `UNAUTHENTICATED` instead
+/// of `REGISTERED_ELSEWHERE`.
 const FORMER_DEVICES_MAX: usize = 32;
 
-/// The pause after the first wrong code of a registration lock. Each further wrong code doubles it.
+/// Lockout after the first wrong registration lock code. It doubles with each further wrong code.
 const LOCK_BACKOFF_MS: u64 = 60 * 1000;
 const LOCK_BACKOFF_MAX_MS: u64 = DAY_MS;
 
-/// Whole days without a connected device after which a registration lock no longer counts.
+/// Number of full days without a connected device after which a registration lock lapses.
 const LOCK_IDLE_DAYS: u32 = 7;
 
-/// How long after its setting the first registration lock of an account begins to count. Somebody who had a device of the account for
-/// a minute can set it. Until then the owner of the phone number gets the account back with a PIN.
+/// Delay before an account's first registration lock takes effect. Anyone with a minute's access to
+/// one of its devices can set the lock, so during this time the phone number's owner can recover
+/// the account with just a PIN.
 pub(crate) const LOCK_ACTIVATION_DELAY_MS: u64 = 7 * DAY_MS;
 
-/// Whole days without a connected device after which a registration of the phone number starts afresh. Providers give a number to the
-/// next customer after some months, in some countries after 45 days.
+/// Number of full days without a connected device after which registering the phone number creates
+/// a fresh account. Carriers reassign numbers after a few months, or after 45 days in some
+/// countries.
 const ABANDONED_DAYS: u32 = 45;
 
-/// The device that wants to change its account; `None` for an administrator, whose number is 0.
+/// Validates and returns the device that requests an account change. Returns `None` for an
+/// administrator (device 0).
 fn check_device(user: &User, by_device: u32) -> Result<Option<&Device>, Rejection> {
     if by_device == 0 {
         return Ok(None);
@@ -51,7 +54,8 @@ fn check_device(user: &User, by_device: u32) -> Result<Option<&Device>, Rejectio
     }
 }
 
-/// As [`check_device`], for changes that a device with a password may not make: devices, codes and locks.
+/// Like [`check_device`], but also rejects devices that log in with a password. Used for changes to
+/// devices, link codes and locks.
 pub(crate) fn check_can_manage(user: &User, by_device: u32) -> Result<(), Rejection> {
     match check_device(user, by_device)? {
         Some(device) if device.has_password => Err(rejection(
@@ -62,7 +66,7 @@ pub(crate) fn check_can_manage(user: &User, by_device: u32) -> Result<(), Reject
     }
 }
 
-/// The account that a device wants to change, or the rejection.
+/// Returns the account if the device may manage it, or the rejection otherwise.
 pub(crate) fn authorize_management(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -75,7 +79,7 @@ pub(crate) fn authorize_management(
     Ok(allowed.map(|()| user).map_err(rejected_with))
 }
 
-/// As [`managed`], for changes that a device with a password may make, too.
+/// Like [`authorize_management`], but also allows devices that log in with a password.
 pub(crate) fn authorize_device(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -88,7 +92,7 @@ pub(crate) fn authorize_device(
     Ok(allowed.map(|()| user).map_err(rejected_with))
 }
 
-/// Keeps the hash of a code for linking a device. It replaces an earlier code.
+/// Stores the hash of a device link code, replacing any earlier one.
 pub(crate) fn create_link(
     ctx: &mut ApplyContext<'_, '_>,
     link: &CreateLink,
@@ -103,7 +107,7 @@ pub(crate) fn create_link(
     Ok(done(false))
 }
 
-/// Whether a code for linking a device is the current one.
+/// Whether a device link code is the current one.
 pub(crate) fn is_link_valid(
     ctx: &ApplyContext<'_, '_>,
     name: &str,
@@ -114,7 +118,7 @@ pub(crate) fn is_link_valid(
     Ok(is_match && ctx.now() < row.link_expires_ms)
 }
 
-/// Forgets the code for linking a device: each code adds one device.
+/// Revokes the device link code. Each code can add only one device.
 pub(crate) fn revoke_link(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
     let row = AccountRow {
         link_hash: bytes::Bytes::new(),
@@ -125,14 +129,15 @@ pub(crate) fn revoke_link(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<
     Ok(())
 }
 
-/// Sets or removes the registration lock. All devices are told.
+/// Sets or removes the registration lock, and notifies all devices.
 pub(crate) fn set_lock(ctx: &mut ApplyContext<'_, '_>, set: &SetLock) -> Result<Outcome, Error> {
     let mut user = match authorize_management(ctx, &set.user, set.by_device)? {
         Ok(user) => user,
         Err(outcome) => return Ok(outcome),
     };
     if set.by_device != 0 {
-        // A repeated command finds its new code in place. So the new code is a guess, too, and counts like one.
+        // A retried command finds its new code already stored. The new code therefore also acts as
+        // a guess, and is counted as one.
         let stored = load(ctx, &set.user)?.lock_hash;
         let entered = if stored == set.current_hash || stored == set.lock_hash {
             stored
@@ -163,15 +168,15 @@ pub(crate) fn set_lock(ctx: &mut ApplyContext<'_, '_>, set: &SetLock) -> Result<
     Ok(done(false))
 }
 
-/// What a registration lock is opened for. Each purpose has its own pauses.
+/// The reason for verifying a registration lock. Each purpose has its own backoff.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LockPurpose {
     Registration,
     Change,
 }
 
-/// Checks the code of the registration lock, if the account has one. A wrong code is counted, and the next try is rejected
-/// until a pause is over, even with the right code.
+/// Verifies the registration lock code, if the account has a lock. After a wrong code, all attempts
+/// are rejected until the backoff has elapsed, even with the correct code.
 pub(crate) fn verify_lock(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -188,7 +193,8 @@ pub(crate) fn verify_lock(
         return Ok(Ok(()));
     }
     if !is_active || idle_days(ctx, user, &row) > LOCK_IDLE_DAYS {
-        // The code may be unknown to the owner of the phone number: another person has set it, or the number has a new owner.
+        // The phone number's owner may not know the code: someone else set it, or the number was
+        // reassigned.
         row.lock_hash = bytes::Bytes::new();
         row.lock_since_ms = 0;
         put(ctx, name, &clear_attempts(row));
@@ -225,7 +231,7 @@ pub(crate) fn verify_lock(
     Ok(Err(locked_error(reason, delay_ms)))
 }
 
-/// Notes that the account has no device any more. The registration lock counts for a while longer.
+/// Records that the account has no devices left. The registration lock stays active for a while.
 pub(crate) fn record_last_device_removed(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -238,7 +244,8 @@ pub(crate) fn record_last_device_removed(
     Ok(())
 }
 
-/// Whether no device of an existing account was connected for so long that its phone number may have a new owner.
+/// Whether an existing account has been offline for so long that its phone number may have been
+/// reassigned.
 pub(crate) fn is_abandoned(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<bool, Error> {
     let Some(user) = ctx.account(name)? else {
         return Ok(false);
@@ -279,7 +286,7 @@ pub(crate) fn set_blocked(
     Ok(done(false))
 }
 
-/// Whether a user has blocked another one. Most users have blocked nobody, so this rarely reads a row.
+/// Whether the user has blocked `peer`. Most users block no one, so this rarely reads a row.
 pub(crate) fn has_blocked(
     ctx: &ApplyContext<'_, '_>,
     name: &str,
@@ -290,7 +297,7 @@ pub(crate) fn has_blocked(
     Ok(user.blocked > 0 && ctx.txn.get(&key.bytes())?.is_some())
 }
 
-/// Suspends an account, or ends the suspension. Messages for the account are still accepted.
+/// Suspends an account or lifts the suspension. Messages to a suspended account are still accepted.
 pub(crate) fn suspend(ctx: &mut ApplyContext<'_, '_>, suspend: &Suspend) -> Result<Outcome, Error> {
     let Some(mut user) = ctx.account(&suspend.user)? else {
         return Ok(rejected(Code::NotFound, "no such account"));
@@ -307,7 +314,7 @@ pub(crate) fn suspend(ctx: &mut ApplyContext<'_, '_>, suspend: &Suspend) -> Resu
     Ok(done(false))
 }
 
-/// Remembers why these devices were removed, and forgets the oldest former devices.
+/// Records why these devices were removed, and evicts the oldest such records.
 pub(crate) fn record_former_devices(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -332,20 +339,21 @@ pub(crate) fn record_former_devices(
     Ok(())
 }
 
-/// Days since a device of the account was connected.
+/// Returns the number of days since any of the account's devices was connected.
 fn idle_days(ctx: &ApplyContext<'_, '_>, user: &User, row: &AccountRow) -> u32 {
     let last_seen = user.devices.iter().map(|device| device.last_seen_day).max();
     let last_day = last_seen.unwrap_or(0).max(row.left_day);
     ctx.today().saturating_sub(last_day)
 }
 
-/// Whether the account has a registration lock that has begun to count.
+/// Whether the account has a registration lock that has taken effect.
 fn is_lock_active(ctx: &ApplyContext<'_, '_>, row: &AccountRow) -> bool {
     let active_from_ms = row.lock_since_ms.saturating_add(LOCK_ACTIVATION_DELAY_MS);
     !row.lock_hash.is_empty() && ctx.now() >= active_from_ms
 }
 
-/// Without the traces of wrong codes. `left_day` stays: without it and without devices, the account would seem abandoned.
+/// Clears the record of failed attempts. `left_day` is kept, because an account with neither it nor
+/// devices would appear abandoned.
 fn clear_attempts(row: AccountRow) -> AccountRow {
     AccountRow {
         registration_attempts: None,

@@ -1,8 +1,8 @@
-//! Sign-up by phone number: requests for PINs, and the registration with a PIN.
+//! Sign-up by phone number: PIN requests, and registration with a PIN.
 //!
-//! Each request has a PIN of its own, so requests by strangers do not keep the number's owner out. No row and no command holds
-//! a PIN: it is computed from the request, and compared by its hash. The answers to a request are the same
-//! whether or not the number has an account.
+//! Each request has its own PIN, so requests by third parties cannot lock out the number's owner.
+//! PINs are never stored in rows or commands: a PIN is derived from its request and compared by
+//! hash. The response to a request does not reveal whether the number has an account.
 
 use roost_base::limits::FairShare;
 use roost_base::types::UserHash;
@@ -20,20 +20,22 @@ use crate::shard::engine::timers::pin_expires_ms;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// How often a wrong PIN can be entered for one request. Then another PIN must be requested.
+/// Maximum number of wrong PIN attempts per request. After that, a new PIN must be requested.
 const PIN_ATTEMPTS_MAX: usize = 5;
 
-/// Text messages to one phone number within [`KEPT_MS`]. The networks that request them share this bound.
+/// Maximum number of SMS to one phone number within [`SMS_WINDOW_MS`]. The requesting networks
+/// share this limit.
 const SMS_PER_NUMBER_MAX: u64 = 10;
 
-/// How long a request counts in the number's text messages.
+/// Time for which a request counts toward the number's SMS limit.
 const SMS_WINDOW_MS: u64 = DAY_MS;
 
-/// The pause after the first text message that one network requests for a number. Each further message doubles it.
+/// Backoff after the first SMS that a network requests for a number. It doubles with each further
+/// SMS.
 const SMS_BACKOFF_MS: u64 = 30 * 1000;
 const SMS_BACKOFF_MAX_MS: u64 = 60 * 60 * 1000;
 
-/// Records a request for a PIN, and the job that sends the PIN.
+/// Records a PIN request and schedules the job that sends the PIN.
 pub(crate) fn request_pin(
     ctx: &mut ApplyContext<'_, '_>,
     request: &RequestPin,
@@ -79,8 +81,9 @@ pub(crate) fn request_pin(
     Ok(done(false))
 }
 
-/// Registers a phone number with a PIN. The new device replaces all others. If they were away for long, it gets a new account, because
-/// the number may have a new owner. A repeated call with the same key gets the same answer.
+/// Registers a phone number with a PIN. The new device replaces all others. If they have been
+/// offline for a long time, it gets a fresh account, because the number may have been reassigned.
+/// Retrying with the same key returns the same outcome.
 pub(crate) fn register(
     ctx: &mut ApplyContext<'_, '_>,
     command: &Register,
@@ -129,7 +132,7 @@ pub(crate) fn register(
         if removed != done(false) {
             return Ok(removed);
         }
-        // A long queue is deleted in several steps. Until then the requester has to try again.
+        // A long queue is deleted in several steps. The client must retry until that is done.
         user = match lifecycle::get_or_create(ctx, &command.user)? {
             Ok(user) => user,
             Err(denial) => return Ok(denial),
@@ -153,8 +156,8 @@ pub(crate) fn register(
     Ok(added)
 }
 
-/// Deletes requests that no longer count, and with the last one everything about the phone number. This is the work of the
-/// number's `forget_sign_up` job, which is deleted already.
+/// Deletes expired requests, and the phone number's row along with the last one. Runs as the
+/// number's `expire_sign_up` job, which has already been deleted.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, number: &[u8]) -> Result<(), Error> {
     let number = UserHash(number.try_into().expect("only this module writes the job"));
     let Some(mut row) = load(ctx, number)? else {
@@ -172,7 +175,7 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, number: &[u8]) -> Result<()
     Ok(())
 }
 
-/// How long a network must wait before it can request another PIN for a number; 0 if it need not wait.
+/// Returns the time until a network may request another PIN for a number; 0 if it may do so now.
 fn wait_ms(row: &SignUp, network: u64, now_ms: u64) -> u64 {
     let from_network = row
         .requests

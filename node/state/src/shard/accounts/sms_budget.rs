@@ -1,7 +1,8 @@
-//! The cluster's budget of text messages to phones. Text messages cost money, and bots ask for many.
+//! The cluster-wide SMS budget. Each SMS costs money, and bots request many.
 //!
-//! One shard keeps the whole budget, wherever the phone numbers belong: a number's own shard can be computed by everybody, and a part for
-//! each shard would be used up on purpose. `limiter/sms.rs` says which shard it is.
+//! A single shard holds the entire budget, regardless of which shard a phone number belongs to.
+//! Anyone can compute a number's shard, so an attacker could deliberately exhaust a per-shard
+//! budget. `limiter/sms.rs` selects the shard.
 
 use roost_proto::storage::{Applied, Limits, Outcome, ReserveSms};
 use roost_proto::v1::{Code, Error as Rejection};
@@ -9,8 +10,8 @@ use roost_proto::v1::{Code, Error as Rejection};
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS, day};
 use crate::shard::engine::rejection::{done, rejected_with, rejection};
 
-/// Reserves one SMS in today's budget (UTC, shard time), or refunds one. A repeated command counts
-/// once, unless another one came between.
+/// Reserves or refunds one SMS in today's budget (UTC, shard time). A retried command counts once,
+/// unless another command was applied in between.
 pub(crate) fn reserve_sms(ctx: &mut ApplyContext<'_, '_>, command: &ReserveSms) -> Outcome {
     if ctx.applied.last_sms_request == command.request {
         return done(false);
@@ -31,7 +32,7 @@ pub(crate) fn reserve_sms(ctx: &mut ApplyContext<'_, '_>, command: &ReserveSms) 
     }
 }
 
-/// An error is the time until the next day's budget, milliseconds.
+/// Reserves one SMS. On failure, returns the milliseconds until the budget resets.
 fn try_reserve(applied: &mut Applied, limits: &Limits, request: u64) -> Result<(), u64> {
     let today = day(applied.time_ms);
     let used = if applied.sms_day == today {

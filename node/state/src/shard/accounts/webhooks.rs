@@ -1,9 +1,10 @@
-//! The state of a service's webhook: its job, and the ids of its recent messages.
+//! Webhook state of a service account: its job, and the ids of its recent messages.
 //!
-//! While entries wait for a webhook, its service has exactly one job in the timetable.
+//! While entries are pending for a webhook, its service account has exactly one timer job.
 //!
-//! An edit, reaction or deletion names its message by place, but a program knows messages by
-//! [`message_id`], which survives a restore. An index translates the place when the entry is added.
+//! An edit, reaction or deletion identifies its target by message ref, but bots identify messages
+//! by [`message_id`], which survives a restore. An index translates the message ref when the entry
+//! is appended.
 
 use bytes::Bytes;
 use roost_base::types::UserHash;
@@ -18,13 +19,13 @@ use crate::shard::queue::message_index;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Entries per page of the index. A reference finds its message in the current or previous page.
+/// Number of entries per index page. References are resolved in the current and the previous page.
 const INDEX_PAGE_ENTRIES_MAX: u64 = 1 << 17;
 
-/// Returns the 16 bytes under which a webhook gets a message.
+/// Returns the 16-byte id under which a message is delivered to a webhook.
 ///
-/// They are a hash of the fields by which the protocol recognizes a message, so they stay the same
-/// when the sender resends the message after a restore. A sender may reuse an id with a later time.
+/// The id is a hash of the fields that identify a message in the protocol, so it is unchanged when
+/// the sender resends the message after a restore. A sender may reuse an id with a later timestamp.
 #[must_use]
 pub fn message_id(envelope: &Envelope) -> Bytes {
     let Envelope {
@@ -39,7 +40,7 @@ pub fn message_id(envelope: &Envelope) -> Bytes {
     Bytes::copy_from_slice(&hash[..16])
 }
 
-/// Plans a call for a new entry, and sets its `relates_to_id`. The caller stores `user`.
+/// Schedules a call for a new entry and sets its `relates_to_id`. The caller stores `user`.
 pub(crate) fn on_append(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -50,7 +51,7 @@ pub(crate) fn on_append(
     let Some(calls) = &mut user.webhook else {
         return Ok(());
     };
-    // A device does not get the copies of its own messages.
+    // A device does not receive copies of its own messages.
     if envelope.to.is_empty() || envelope.device != calls.device {
         calls.seq = seq;
         if calls.job.is_none() {
@@ -77,7 +78,7 @@ fn update_index(
     }
     let conversation = message_index::conversation_hash(ctx.secret, envelope);
     let key = |page, message_seq| Key::MessageId(home, name, page, conversation, message_seq);
-    // Outside groups, the service's own messages have their places in another queue.
+    // Outside groups, the refs of the service account's own messages belong to another queue.
     let relates_to = envelope.relates_to.as_deref();
     if let Some(relates_to) =
         relates_to.filter(|it| !envelope.group.is_empty() || it.author != name)
@@ -95,7 +96,8 @@ fn update_index(
     Ok(())
 }
 
-/// Plans a call for now, if entries wait. It takes the place of a later one. The caller stores `user`.
+/// Schedules an immediate call if entries are pending, replacing any later one. The caller stores
+/// `user`.
 pub(crate) fn schedule(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
     cancel(ctx, user);
     if has_pending_webhook(user)
@@ -106,14 +108,15 @@ pub(crate) fn schedule(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut Us
     }
 }
 
-/// Deletes the planned call. The caller stores `user`.
+/// Cancels the scheduled call. The caller stores `user`.
 pub(crate) fn cancel(ctx: &mut ApplyContext<'_, '_>, user: &mut User) {
     if let Some(job) = user.webhook.as_mut().and_then(|calls| calls.job.take()) {
         timers::remove(ctx, job);
     }
 }
 
-/// Continues after the job `id`, which is deleted already: with the same job `again` after a failure, or else with the next entries.
+/// Resumes after job `id`, which has already been deleted. Schedules `retry` after a failure, and
+/// otherwise moves on to the next entries.
 pub(crate) fn resume(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,

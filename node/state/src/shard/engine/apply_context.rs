@@ -1,4 +1,4 @@
-//! What the commands of one batch share while it is applied: rows, time, limits and effects.
+//! State shared by the commands of a batch while it is applied: rows, time, limits and effects.
 
 use std::collections::BTreeSet;
 
@@ -13,20 +13,20 @@ use super::txn::Txn;
 use crate::storage::Error;
 use crate::storage::keys::{Home, Key};
 
-/// One day in milliseconds. Remembered ids are deleted by whole days.
+/// One day in milliseconds. Dedup entries are deleted a full day at a time.
 pub(crate) const DAY_MS: u64 = 86_400_000;
 
-/// How far a sender's clock may be ahead of the time that clients are told.
+/// Maximum amount by which a sender's clock may be ahead of the time reported to clients.
 pub(crate) const CLOCK_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
 
 pub(crate) struct ApplyContext<'t, 's> {
     pub(crate) txn: &'t mut Txn<'s>,
     pub(crate) limits: Limits,
-    /// Time, feature level and sums of the shard, written back at the end.
+    /// The shard's time, feature level and counters. Written back at the end of the batch.
     pub(crate) applied: Applied,
-    /// All effects but those in the sets below.
+    /// All effects except those collected in the sets below.
     pub(crate) effects: Effects,
-    /// The entries that the current command has caused for members of groups.
+    /// Queue entries that the current command has generated for group members.
     pub(crate) fan_out: Option<FanOut>,
     pub(crate) shard: ShardId,
     pub(crate) shards: u32,
@@ -46,8 +46,8 @@ impl<'t, 's> ApplyContext<'t, 's> {
     ) -> Result<Self, Error> {
         let mut applied: Applied = txn.hot(&Key::Applied(txn.home()))?.unwrap_or_default();
         let limits = batch.limits.unwrap_or_default();
-        // A leader proposes a batch at least every ten minutes, so a day without one is an outage,
-        // the age of a restored backup, or a clock that has jumped.
+        // A leader proposes a batch at least every ten minutes, so a gap of a day means an outage,
+        // a restore from an old backup, or a clock jump.
         if batch.time_ms.saturating_sub(applied.time_ms) > DAY_MS {
             applied.resumed_ms = batch.time_ms;
         }
@@ -88,18 +88,18 @@ impl<'t, 's> ApplyContext<'t, 's> {
         self.txn.home()
     }
 
-    /// Shard time in milliseconds.
+    /// Returns shard time in milliseconds.
     pub(crate) fn now(&self) -> u64 {
         self.applied.time_ms
     }
 
-    /// The time that clients are told, in milliseconds. Clients date their messages by it, so the age of an id is
-    /// measured against it.
+    /// Returns the time reported to clients, in milliseconds. Clients timestamp their messages with
+    /// it, so the age of an id is measured against it.
     pub(crate) fn client_now(&self) -> u64 {
         client_time_ms(&self.applied, self.limits.dedup_window_ms)
     }
 
-    /// Today, in days since the Unix epoch.
+    /// Returns the current day, in days since the Unix epoch.
     pub(crate) fn today(&self) -> u32 {
         day(self.now())
     }
@@ -108,23 +108,23 @@ impl<'t, 's> ApplyContext<'t, 's> {
         ShardId::of_str(user, self.shards)
     }
 
-    /// Whether this is a well-formed user id whose rows are in this shard.
+    /// Whether `user` is a well-formed user id that belongs to this shard.
     pub(crate) fn owns(&self, user: &str) -> bool {
         UserId::is_valid(user) && self.shard_of(user) == self.shard
     }
 
-    /// An existing account.
+    /// Returns the account, if it exists.
     pub(crate) fn account(&mut self, name: &str) -> Result<Option<User>, Error> {
         let user = self.txn.user(name)?;
         Ok(user.filter(|user| !user.removed && !user.is_group))
     }
 
-    /// Stands for a user in rows of other users.
+    /// Returns the hash that represents a user in other users' rows.
     pub(crate) fn user_hash(&self, user: &str) -> UserHash {
         self.secret.user_hash(user)
     }
 
-    /// An existing user, and the index of one of its devices.
+    /// Returns an existing user and the index of the given device.
     pub(crate) fn device(
         &mut self,
         name: &str,
@@ -137,7 +137,8 @@ impl<'t, 's> ApplyContext<'t, 's> {
         }))
     }
 
-    /// Reports `entries` queue entries of `bytes` each, so that the command's sender pays for them.
+    /// Records `entries` queue entries of `bytes` each, so that the command's sender is charged for
+    /// them.
     pub(crate) fn record_fan_out(&mut self, entries: usize, bytes: usize) {
         let fan_out = self.fan_out.get_or_insert_default();
         fan_out.entries += entries as u64;
@@ -162,7 +163,7 @@ impl<'t, 's> ApplyContext<'t, 's> {
         }
     }
 
-    /// Ends the sessions of a device for this reason.
+    /// Closes a device's sessions with the given reason.
     pub(crate) fn close_sessions(&mut self, user: &str, device: u32, reason: Code) {
         if let Ok(user) = UserId::parse(user) {
             self.effects
@@ -171,7 +172,7 @@ impl<'t, 's> ApplyContext<'t, 's> {
         }
     }
 
-    /// Lets all sessions of a user attach again.
+    /// Makes all of a user's sessions reattach.
     pub(crate) fn reattach(&mut self, user: &str) {
         if let Ok(user) = UserId::parse(user) {
             self.effects.reattach.push(user);
@@ -179,11 +180,12 @@ impl<'t, 's> ApplyContext<'t, 's> {
     }
 }
 
-/// The feature level by which a batch writes rows. It never goes back, also if the batch is from a leader that does not know yet that
-/// the cluster's level has risen.
+/// Returns the feature level at which a batch writes rows. The level never decreases, even if the
+/// batch comes from a leader that has not yet seen the cluster's level rise.
 ///
 /// # Errors
-/// This program does not understand the level: a snapshot has brought newer rows, whose fields it would drop.
+/// Fails if this binary does not support the level. This happens when a snapshot has brought newer
+/// rows, whose fields it would drop.
 pub(crate) fn level_after(applied: &Applied, batch: &Batch) -> Result<u32, Error> {
     let (level, supported) = (
         applied.level.max(batch.feature_level),
@@ -199,16 +201,17 @@ pub(crate) fn level_after(applied: &Applied, batch: &Batch) -> Result<u32, Error
     })
 }
 
-/// How far the time that clients are told is behind shard time, when shard time is `ahead_ms` ahead of the nodes'
-/// clocks. This is `ahead_ms`, but at most half of the dedup window. A message that is dated more than a window before
-/// shard time is rejected for good, so without this bound nothing could be sent after the clocks jumped by years.
+/// Returns how far the time reported to clients lags shard time when shard time is `ahead_ms` ahead
+/// of the nodes' clocks. The lag is `ahead_ms`, capped at half the dedup window. Messages
+/// timestamped more than a window before shard time are permanently rejected, so without the cap
+/// nothing could be sent after a clock jump of years.
 #[must_use]
 pub fn client_time_lag_ms(ahead_ms: u64, dedup_window_ms: u64) -> u64 {
     ahead_ms.min(dedup_window_ms / 2)
 }
 
-/// Subtracts a deleted row from a sum. Crash instead of diverging from other replicas: a sum below zero is a bug in the
-/// state machine.
+/// Subtracts a deleted row from a counter. Underflow is a state machine bug, so this panics rather
+/// than diverge from the other replicas.
 pub(crate) fn subtract(sum: u64, amount: u64) -> u64 {
     sum.checked_sub(amount).expect("a deleted row was counted")
 }
@@ -218,13 +221,14 @@ fn client_time_ms(applied: &Applied, dedup_window_ms: u64) -> u64 {
     applied.time_ms.saturating_sub(lag_ms)
 }
 
-/// The day of a time, in days since the Unix epoch.
+/// Converts a time to days since the Unix epoch.
 pub(crate) fn day(time_ms: u64) -> u32 {
     u32::try_from(time_ms / DAY_MS).unwrap_or(u32::MAX)
 }
 
-/// The first day whose ids must still be remembered. A sender's clock may be up to [`CLOCK_AHEAD_MAX_MS`] ahead, so a
-/// message may be dated that long after its acceptance. It may then be retried for that much longer than the window.
+/// Returns the first day whose dedup entries must be retained. A sender's clock may be up to
+/// [`CLOCK_AHEAD_MAX_MS`] ahead, so a message may be timestamped that long after it was accepted,
+/// and retried for that much longer than the window.
 fn first_dedup_day(client_now_ms: u64, window_ms: u64) -> u32 {
     let slack = window_ms.saturating_add(CLOCK_AHEAD_MAX_MS);
     day(client_now_ms.saturating_sub(slack))

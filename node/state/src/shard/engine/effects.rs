@@ -4,48 +4,53 @@ use roost_base::types::{DeviceId, ShardId, UserId};
 use roost_proto::storage::ClusterState;
 use roost_proto::v1::{Code, Receipt};
 
-/// Hints for the leader. They may get lost: work that must be done is also recorded in rows, and a new leader starts by
-/// scanning these rows.
+/// Hints for the leader. They may be lost: required work is also recorded in rows, which a new
+/// leader scans at startup.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// Users whose queues have new entries, or have lost entries that an attachment may not have read yet.
+    /// Users whose queues have gained entries, or lost entries that an attachment may not have read
+    /// yet.
     pub woken: Vec<UserId>,
     /// New receipts, for attachments, watches and metrics.
     pub receipts: Vec<(UserId, Receipt)>,
     /// Destination shards with new outbox rows.
     pub outbox: Vec<ShardId>,
-    /// Devices whose sessions end, and why: the device was removed or replaced, or the account is suspended.
+    /// Devices whose sessions must close, with the reason: the device was removed or replaced, or
+    /// the account was suspended.
     pub closed_sessions: Vec<(UserId, DeviceId, Code)>,
-    /// Users that now have several devices, or no longer have. Their sessions attach again, to learn that.
+    /// Users that have gone from one device to several, or back. Their sessions reattach to pick up
+    /// the change.
     pub reattach: Vec<UserId>,
-    /// Devices that need a wake-up if they are away.
+    /// Devices that need a push notification if they are offline.
     pub push_candidates: Vec<(UserId, DeviceId)>,
-    /// A new external job is due.
+    /// Whether a new external job is due.
     pub has_external_job: bool,
-    /// Number of receipts deleted because of their bound or their age, though a device may not have had them.
+    /// Number of receipts dropped because of their limit or age, possibly before a device received
+    /// them.
     pub dropped_receipts: u64,
-    /// Number of entries evicted from full queues, though a device may not have had them.
+    /// Number of entries evicted from full queues, possibly before a device received them.
     pub evicted_entries: u64,
-    /// Number of copies of sent messages that found no room in the queue of their sender.
+    /// Number of sent-message copies dropped because the sender's queue was full.
     pub dropped_copies: u64,
-    /// Fill levels of the sender devices that sent something, for metrics.
+    /// Usage of each sender device that sent something, for metrics.
     pub senders: Vec<SenderUsage>,
-    /// Fill levels of per-user bounds, where they may have risen, for metrics.
+    /// Usage of per-user limits that may have increased, for metrics.
     pub users: Vec<UserUsage>,
     /// Users with rows left to delete.
     pub trims: Vec<UserId>,
-    /// The state after this batch is to be compared with that of the other replicas. Every replica acts on this.
+    /// Whether the state after this batch must be checked for consistency with the other replicas.
+    /// Every replica acts on this.
     pub checks_consistency: bool,
     /// The new cluster state, if it changed. Only the meta shard sets this.
     pub cluster: Option<ClusterState>,
 }
 
-/// The fill levels that a sender device's command leaves behind.
+/// Resource usage after a sender device's command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SenderUsage {
-    /// Remembered ids of the device, over all recipients in this shard.
+    /// Number of the device's dedup entries, across all recipients in this shard.
     pub dedup_entries: u64,
-    /// Chains to the recipient of this command.
+    /// Number of the device's producers for this command's recipient.
     pub producers: usize,
     /// Entries in the recipient's queue, bounded by `queue_entries_max`.
     pub queue_entries: u64,
@@ -53,7 +58,7 @@ pub struct SenderUsage {
     pub queue_bytes: u64,
 }
 
-/// The fill level of one per-user bound.
+/// Usage of one per-user limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UserUsage {
     /// Conversations with a read mark, bounded by `READ_MARKS_MAX`.

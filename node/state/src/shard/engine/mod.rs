@@ -1,5 +1,5 @@
-//! The machinery that applies a batch: the transaction, the row cache, timers, and the outbox to
-//! other shards. [`state_machine`] dispatches each command.
+//! The engine that applies a batch: the transaction, the row cache, timers, and the outbox to other
+//! shards. [`state_machine`] dispatches each command.
 
 pub(crate) mod apply_context;
 pub(crate) mod effects;

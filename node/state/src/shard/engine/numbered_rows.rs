@@ -7,7 +7,7 @@ use prost::Message;
 use crate::storage::keys::Key;
 use crate::storage::{self, Column, Error, Read, value};
 
-/// The decoded rows of these numbers that exist, each with its number, in order.
+/// Returns the existing rows in a range of numbers, decoded and in order, each with its number.
 pub(crate) fn rows<'a, R: Message + Default>(
     read: &'a dyn Read,
     numbers: Range<u64>,

@@ -1,14 +1,17 @@
-//! Receipts, copies of messages and questions for users of other shards, until those shards have them.
+//! Holds receipts, message copies and subscription changes for users on other shards until those
+//! shards have committed them.
 //!
-//! Each destination has two outboxes ([`ShardId::copies`]): one with receipts, and one with copies of messages for the
-//! other devices of their senders, and with what users ask each other ([`contacts`](crate::shard::accounts::contacts)). The second one has
-//! bounds of its own, so it never prevents an acknowledgement.
+//! Each destination has two outboxes ([`ShardId::copy_outbox`]). One holds receipts. The other
+//! holds message copies for the senders' other devices, and subscription changes
+//! ([`contacts`](crate::shard::accounts::contacts)). The second has its own limits, so it never
+//! blocks an ack.
 //!
-//! Rows are numbered per destination. The leader's pump sends them in order, and they are deleted once the destination
-//! has committed them. A watermark has one row per (destination, user, peer, status). When it moves, it gets a new
-//! number and the old row is deleted, so a copy of the old row that is still on its way does no harm. Only the row of
-//! an earlier incarnation of the peer stays. *Expired* receipts are never merged with earlier ones, so an *expired*
-//! receipt never comes after a watermark that covers it. Items for users of the same shard take the same way.
+//! Rows are numbered per destination. The leader's outbox relay sends them in order, and they are
+//! deleted once the destination has committed them. A watermark has one row per (destination, user,
+//! peer, status). When it advances, it gets a new number and the old row is deleted, so an
+//! in-flight copy of the old row is harmless. Only a row for an earlier incarnation of the peer is
+//! kept. *Expired* receipts are never merged with earlier ones, so an *expired* receipt never
+//! arrives after a watermark that covers it. Items for users on the same shard take the same path.
 
 use std::collections::BTreeMap;
 
@@ -29,29 +32,32 @@ use crate::shard::queue::entries::entry_bytes;
 use crate::storage::Error;
 use crate::storage::keys::{Home, Key};
 
-/// How many rows one `OutboxTrim` command deletes.
+/// Maximum number of rows that one `OutboxTrim` command deletes.
 const TRIM_STEP_ROWS_MAX: usize = 4096;
 
-/// The command also ends after rows of this many bytes, because it reads them.
+/// Maximum number of bytes that one `OutboxTrim` command deletes, since it has to read the rows.
 const TRIM_STEP_BYTES_MAX: u64 = 4 << 20;
 
-/// How many copies can wait for one destination, and the bytes that they count for. They only gather while the destination
-/// has no leader or no room on its disks. Beyond it, messages from users there who have several devices get the retryable
-/// `OVERLOADED`.
+/// Maximum number and total size of the copies pending for one destination. Copies accumulate only
+/// while the destination has no leader or its disks are full. Beyond this limit, messages from its
+/// users with multiple devices get the retryable `OVERLOADED`.
 pub(crate) const COPIES_MAX: u64 = 100_000;
 const COPY_BYTES_MAX: u64 = 64 << 20;
 
-/// Notices of groups may fill this many times as much, so that messages which wait for a shard do not stop changes of groups.
+/// Multiplier on the copy limits for group notices, so that a message backlog for one shard does
+/// not block group changes.
 const NOTICE_LIMIT_FACTOR: u64 = 2;
 
-/// The members that one row of a group's message names. Each gets an entry in the same command.
+/// Maximum number of members in one group message row. Each of them gets an entry within a single
+/// command.
 const GROUP_ROW_USERS_MAX: usize = 128;
 
-/// A receipt for a user or a group.
+/// A receipt and the user or group that it is addressed to.
 pub(crate) type OutgoingReceipt = (String, Content);
 
-/// Writes these receipts. False, with nothing written, if a destination has no room for a new row. A watermark that moves needs no
-/// new room. An answer to a group always has room: there are never more than messages that came from the group, and memberships.
+/// Enqueues receipts. Returns false and writes nothing if a destination has no capacity for a new
+/// row. Advancing a watermark needs no extra capacity. Group responses are always accepted, because
+/// they never outnumber the messages received from the group plus the memberships.
 pub(crate) fn enqueue_receipts(
     ctx: &mut ApplyContext<'_, '_>,
     receipts: Vec<OutgoingReceipt>,
@@ -86,8 +92,8 @@ pub(crate) fn enqueue_receipts(
     Ok(true)
 }
 
-/// Whether read marks may still come. They leave half of the outbox to acknowledgements: a member can set any number of them while
-/// the group's shard does not answer, and queues must not stand still for that.
+/// Whether the outbox accepts more read marks. They leave half of it for acks: a member can set any
+/// number of read marks while the group's shard is unavailable, and that must not stall queues.
 pub(crate) fn has_capacity_for_read_marks(
     ctx: &mut ApplyContext<'_, '_>,
     to: &str,
@@ -96,7 +102,7 @@ pub(crate) fn has_capacity_for_read_marks(
     Ok(load_head(ctx, destination)?.rows < ctx.limits.outbox_rows_max / 2)
 }
 
-/// Whether the outbox has room for one more copy, of this message.
+/// Whether the outbox has capacity for a copy of this message.
 pub(crate) fn has_capacity_for_copy(
     ctx: &mut ApplyContext<'_, '_>,
     message: &Envelope,
@@ -107,7 +113,8 @@ pub(crate) fn has_capacity_for_copy(
     Ok(head.rows < COPIES_MAX && bytes <= COPY_BYTES_MAX)
 }
 
-/// Writes a copy of a message for the other devices of its sender. The caller has checked that there is room.
+/// Enqueues a copy of a message for the sender's other devices. The caller must have checked the
+/// capacity.
 pub(crate) fn enqueue_copy(
     ctx: &mut ApplyContext<'_, '_>,
     message: Envelope,
@@ -127,7 +134,8 @@ pub(crate) fn enqueue_copy(
     Ok(())
 }
 
-/// Those of these users whose shards have no room for one more message of a group, because it has been unreachable for long.
+/// Returns the recipients whose outbox has no capacity for another group message, because their
+/// shard has been unreachable for a long time.
 pub(crate) fn blocked_recipients(
     ctx: &mut ApplyContext<'_, '_>,
     to: &[Recipient],
@@ -150,8 +158,8 @@ pub(crate) fn blocked_recipients(
     Ok(blocked)
 }
 
-/// Passes a message or notice of a group on to the queues of these users. The caller has checked that there is room, or that
-/// `membership` ends: that needs none, because each member leaves only once.
+/// Enqueues a group message or notice for the given users. The caller must have checked the
+/// capacity, unless `membership` is a leave: that is exempt because each member leaves only once.
 pub(crate) fn enqueue_group_message(
     ctx: &mut ApplyContext<'_, '_>,
     to: &[Recipient],
@@ -191,7 +199,8 @@ fn group_by_shard(
     shards
 }
 
-/// Tells the user `to` what `from` has said, in this order. False, with nothing written, if there is no room.
+/// Enqueues subscription actions from `from` to `to`, in order. Returns false and writes nothing if
+/// the outbox is full.
 pub(crate) fn enqueue_subscription(
     ctx: &mut ApplyContext<'_, '_>,
     from: &str,
@@ -216,8 +225,8 @@ pub(crate) fn enqueue_subscription(
     Ok(true)
 }
 
-/// Appends an item of a reconciliation to the outbox for copies. It is in order with
-/// [`say`] and [`post`]. The caller limits the number of such rows with [`backlog`].
+/// Appends a reconciliation item to the copies outbox, in order with [`enqueue_subscription`] and
+/// [`enqueue_group_message`]. The caller limits the number of such rows using [`backlog`].
 pub(crate) fn enqueue_item(
     ctx: &mut ApplyContext<'_, '_>,
     shard: ShardId,
@@ -228,17 +237,17 @@ pub(crate) fn enqueue_item(
     Ok(())
 }
 
-/// Returns the number of rows that wait for a shard, in both of its outboxes.
+/// Returns the number of rows pending for a shard, across both of its outboxes.
 pub(crate) fn backlog(ctx: &mut ApplyContext<'_, '_>, shard: ShardId) -> Result<u64, Error> {
     Ok(load_head(ctx, shard)?.rows + load_head(ctx, shard.copy_outbox())?.rows)
 }
 
-/// The outcome of a command whose receipts have no room in the outbox.
+/// Returns the outcome for a command whose receipts do not fit in the outbox.
 pub(crate) fn overloaded() -> Outcome {
     rejected(Code::Overloaded, "too many receipts wait for another shard")
 }
 
-/// A receipt of a user for a sender, without the entries that it is about.
+/// Builds a receipt from a user to a sender, without the entries that it covers.
 pub(crate) fn receipt(name: &str, user: &User, status: Status) -> Receipt {
     Receipt {
         peer: name.to_owned(),
@@ -248,7 +257,8 @@ pub(crate) fn receipt(name: &str, user: &User, status: Status) -> Receipt {
     }
 }
 
-/// A receipt of a user for all messages of a sender up to a seq. It names those that are lost, so that it does not cover them.
+/// Builds a receipt from a user for all of a sender's messages up to a seq. Lost ranges are listed
+/// so that it does not cover them.
 pub(crate) fn watermark(name: &str, user: &User, status: Status, up_to_seq: u64) -> Receipt {
     let lost = user.lost.iter().filter(|range| range.first <= up_to_seq);
     Receipt {
@@ -258,12 +268,13 @@ pub(crate) fn watermark(name: &str, user: &User, status: Status, up_to_seq: u64)
     }
 }
 
-/// Whether a receipt is a watermark. Watermarks replace their earlier row; other receipts are added.
+/// Whether a receipt is a watermark. A watermark replaces its previous row; other receipts are
+/// appended.
 pub(crate) fn is_watermark(receipt: &Receipt) -> bool {
     matches!(receipt.status(), Status::Delivered | Status::Read) && receipt.ranges.is_empty()
 }
 
-/// Deletes rows that the destination has committed, in a bounded step.
+/// Deletes a bounded number of rows that the destination has committed.
 pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<Outcome, Error> {
     let (home, secret) = (ctx.home(), ctx.secret);
     let destination = ShardId(trim.destination);
@@ -292,7 +303,7 @@ pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<
     Ok(done(more))
 }
 
-/// The rows of one trimming step, and whether these are all rows up to the number `last`.
+/// Returns the rows for one trim step, and whether they include all rows up to number `last`.
 fn load_trim_batch(
     ctx: &ApplyContext<'_, '_>,
     destination: ShardId,
@@ -315,7 +326,8 @@ fn load_trim_batch(
     Ok((rows, true))
 }
 
-/// Writes a receipt. It replaces the newest row if that is an earlier state of the same watermark.
+/// Enqueues a receipt, replacing the newest row if that holds an earlier value of the same
+/// watermark.
 fn enqueue_receipt(
     ctx: &mut ApplyContext<'_, '_>,
     to: String,
@@ -352,7 +364,7 @@ fn enqueue_receipt(
     Ok(())
 }
 
-/// Adds a row, and stores the head.
+/// Appends a row and stores the head.
 fn append_row(
     ctx: &mut ApplyContext<'_, '_>,
     destination: ShardId,
@@ -374,7 +386,7 @@ fn as_receipt(content: &Content) -> Option<&Receipt> {
     }
 }
 
-/// The bytes that an item counts for in the bound for copies.
+/// Returns the bytes that an item counts toward the copy limit.
 fn copy_bytes(item: &OutboxItem) -> u64 {
     match &item.content {
         Some(Content::Copy(copy)) => copy.envelope.as_ref().map_or(0, entry_bytes),
@@ -383,11 +395,11 @@ fn copy_bytes(item: &OutboxItem) -> u64 {
     }
 }
 
-/// The newest row with a watermark's receiver, peer and status.
+/// The newest row with a given watermark's recipient, peer and status.
 struct WatermarkRow {
     number: u64,
-    /// The row's receipt, if the new watermark replaces it. `None` for a receipt of an earlier incarnation: that is
-    /// about other messages, so it stays.
+    /// The row's receipt, if the new watermark replaces it. `None` for a receipt of an earlier
+    /// incarnation, which covers different messages and is kept.
     replaceable: Option<Receipt>,
 }
 
@@ -417,7 +429,8 @@ impl WatermarkRow {
     }
 }
 
-/// The key of the row that holds the number of a watermark's newest row. `None` for other receipts.
+/// Returns the key of the index row that points to a watermark's newest row, or `None` for other
+/// receipts.
 fn index_key(
     secret: &ClusterSecret,
     home: Home,

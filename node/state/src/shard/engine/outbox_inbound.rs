@@ -1,4 +1,4 @@
-//! Takes the outbox rows of other shards, and of this one.
+//! Applies outbox rows received from other shards, or from this one.
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
@@ -14,7 +14,8 @@ use crate::shard::recovery::reconcile;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Applies rows of another shard, each only once: a row at or below the source's mark was applied before.
+/// Applies each of a source shard's rows exactly once. Rows at or below the source's mark have
+/// already been applied.
 pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result<Outcome, Error> {
     let source = ShardId(inbound.source);
     let key = Key::InboundMark(ctx.home(), source);

@@ -1,5 +1,5 @@
-//! Reads the rows that a batch will need, all at once, before its commands are applied. This only saves time: the
-//! result is the same without it.
+//! Prefetches the rows that a batch will need before its commands are applied. This is purely an
+//! optimization and does not affect the result.
 
 use roost_base::auth::ClusterSecret;
 use roost_base::types::{UserId, validate_message_id};
@@ -13,14 +13,15 @@ use crate::shard::queue::dedup::PairId;
 use crate::storage::keys::{Home, Key};
 use crate::storage::{Error, POINT_LOOKUPS_MAX};
 
-/// Entries are read with their bodies, so they are read ahead only from queues of at most this many bytes.
+/// Maximum size of a queue whose entries are prefetched, in bytes. Entries are read together with
+/// their bodies.
 const QUEUE_BYTES_MAX: u64 = 16 * 1024;
-/// The most bytes that are read ahead from all queues together.
+/// Maximum number of bytes prefetched from all queues combined.
 const TOTAL_BYTES_MAX: u64 = 2 * 1024 * 1024;
-/// Ids are looked up in this many of a conversation's newest parts.
+/// Maximum number of a conversation's newest dedup segments from which ids are prefetched.
 const SEGMENTS_MAX: usize = 8;
 
-/// First reads the rows that the commands name, then the rows that those refer to.
+/// Fetches the rows that the commands refer to, and then the rows that those refer to.
 pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(), Error> {
     let home = ctx.home();
     ctx.txn.clear_fetched();
@@ -57,7 +58,7 @@ pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(),
     ctx.txn.fetch(keys.into_iter())
 }
 
-/// `None` for a malformed user id: it has no rows, and it may not be part of a key.
+/// Returns `None` for a malformed user id, which has no rows and must not become part of a key.
 fn user_key(home: Home, name: &str) -> Option<Key<'_>> {
     UserId::is_valid(name).then_some(Key::User(home, name))
 }
@@ -67,7 +68,8 @@ fn pair_id(secret: &ClusterSecret, send: &Send) -> Option<PairId> {
     are_valid.then(|| PairId::new(secret, &send.to, &send.from, send.device))
 }
 
-/// The rows of users that get receipts or copies, and the index rows of their earlier receipts.
+/// Collects the keys of the users that receive receipts or copies, and of the index rows of their
+/// earlier receipts.
 fn collect_inbound_keys<'k>(
     ctx: &ApplyContext<'_, '_>,
     inbound: &'k Inbound,
@@ -95,7 +97,7 @@ fn collect_inbound_keys<'k>(
     }
 }
 
-/// The rows of the message ids, one for each part in which the conversation has ids.
+/// Collects the dedup keys of the message ids, one per segment in which the conversation has ids.
 fn collect_dedup_keys<'k>(
     ctx: &mut ApplyContext<'_, '_>,
     send: &'k Send,
@@ -116,7 +118,7 @@ fn collect_dedup_keys<'k>(
     Ok(())
 }
 
-/// The entries that an acknowledgement may delete.
+/// Collects the keys of the entries that an ack may delete.
 fn collect_entry_keys<'k>(
     ctx: &mut ApplyContext<'_, '_>,
     ack: &'k Ack,

@@ -1,4 +1,5 @@
-//! Rejections of the state machine. The code alone decides whether a client may retry: codes 32 to 63 are retryable.
+//! State machine rejections. The code alone determines whether a client may retry: codes 32 to 63
+//! are retryable.
 
 use std::ops::RangeInclusive;
 
@@ -7,11 +8,12 @@ use roost_proto::v1::{Code, Error};
 
 const RETRYABLE: RangeInclusive<i32> = 32..=63;
 
-/// The retry delay that is suggested when the reason for a rejection passes by itself.
+/// Suggested retry delay for transient rejections.
 const RETRY_AFTER_MS: u64 = 1000;
 
-/// An error for an answer. The message is for people and never quotes content. A final rejection of a message is stored
-/// with the message's id, so its text is part of the replicated state.
+/// Builds an error for a response. The message is human-readable and never quotes user content. A
+/// message's final rejection is stored in its dedup entry, so the text is part of the replicated
+/// state.
 pub(crate) fn rejection(code: Code, message: &str) -> Error {
     Error {
         code: code.into(),
@@ -21,7 +23,7 @@ pub(crate) fn rejection(code: Code, message: &str) -> Error {
     }
 }
 
-/// As [`rejection`], with the advice to try again after a while.
+/// Like [`rejection`], but with a suggested retry delay.
 pub(crate) fn retry_later(code: Code, message: &str) -> Error {
     Error {
         retry_after_ms: RETRY_AFTER_MS,
@@ -29,17 +31,17 @@ pub(crate) fn retry_later(code: Code, message: &str) -> Error {
     }
 }
 
-/// Rejects a whole command, which has changed nothing.
+/// Returns the outcome of a command that was rejected as a whole and changed nothing.
 pub(crate) fn rejected(code: Code, message: &str) -> Outcome {
     rejected_with(rejection(code, message))
 }
 
-/// As [`rejected`], for an error that says more than its code and message.
+/// Like [`rejected`], for an error with more fields than a code and a message.
 pub(crate) fn rejected_with(error: Error) -> Outcome {
     Outcome::from(outcome::Outcome::Rejected(error))
 }
 
-/// The outcome of a command that is done. `more` asks for another command of the same kind.
+/// Returns the outcome of a completed command. `more` requests another command of the same kind.
 pub(crate) fn done(more: bool) -> Outcome {
     Outcome::from(outcome::Outcome::Done(roost_proto::storage::Done { more }))
 }

@@ -1,8 +1,8 @@
-//! Decoded rows, kept from one batch to the next: users, senders and their shares, outbox heads, and the applied row.
-//! Most batches touch the same rows, so these are decoded only once.
+//! Cache of decoded rows that persists across batches: users, senders and their shares, outbox
+//! heads, and the applied row. Most batches touch the same rows, so they are decoded only once.
 //!
-//! The rows belong to one state. A caller that switches to another state, or does not store what a batch has written,
-//! must start again with empty [`KnownRows`].
+//! The cache is tied to one state. A caller that switches to another state, or discards a batch's
+//! writes, must start over with an empty [`RowCache`].
 
 use std::marker::PhantomData;
 
@@ -15,7 +15,7 @@ use roost_proto::storage::{Applied, DedupUsage, OutboxHead, QueueShare, Sender, 
 use crate::storage::keys::Key;
 use crate::storage::value;
 
-/// All decoded rows, in one table for each kind.
+/// All cached rows, with one table per row type.
 #[derive(Debug, Default)]
 pub struct RowCache {
     applied: RowTable<Applied>,
@@ -26,32 +26,32 @@ pub struct RowCache {
     heads: RowTable<OutboxHead>,
 }
 
-/// A row that is kept decoded while batches are applied, and between them.
+/// A row type that is cached in decoded form during and between batches.
 pub trait HotRow: Message + Default + Clone + Sized {
     #[doc(hidden)]
     fn table(known: &mut RowCache) -> &mut RowTable<Self>;
 }
 
-/// The most bytes that a table keeps between two transactions, measured as the rows are stored. A larger table is
-/// emptied completely, because it is unknown which rows are needed next.
+/// Maximum size of a table between transactions, measured in stored bytes. A larger table is
+/// cleared entirely, because there is no way to know which rows are needed next.
 pub(crate) const TABLE_BYTES_MAX: usize = 256 * 1024;
 
-/// The known rows of one kind.
+/// The cached rows of one type.
 #[derive(Debug, Default)]
 pub struct RowTable<R> {
     /// Keys are long and are looked up several times per command, so the hasher must be fast.
     rows: IndexMap<Bytes, CachedRow<R>, RandomState>,
-    /// The indexes of changed rows that are not encoded yet.
+    /// Indexes of the modified rows that have not been encoded yet.
     dirty: Vec<usize>,
     bytes: usize,
 }
 
 #[derive(Debug)]
 struct CachedRow<R> {
-    /// `None` means that the row does not exist.
+    /// `None` if the row does not exist.
     row: Option<R>,
     is_dirty: bool,
-    /// The size of key and value as they are stored.
+    /// Stored size of the key and value.
     bytes: usize,
 }
 
@@ -74,14 +74,15 @@ macro_rules! tables {
         )*
 
         impl RowCache {
-            /// The size of all kept rows as they are stored. Between two batches it is at most `TABLE_BYTES_MAX` for
-            /// each of the six kinds.
+            /// Returns the stored size of all cached rows. Between batches, it is at most
+            /// `TABLE_BYTES_MAX` for each of the six types.
             #[must_use]
             pub fn bytes(&self) -> usize {
                 0 $(+ self.$table.bytes)*
             }
 
-            /// Whether a row is known to exist or not to exist. Always false for kinds that are not kept.
+            /// Whether the row, or its absence, is cached. Always false for types that are not
+            /// cached.
             pub(crate) fn contains(&self, key: &Key<'_>, bytes: &[u8]) -> bool {
                 match key {
                     $(Key::$row(..) => self.$table.contains(bytes),)*
@@ -89,7 +90,8 @@ macro_rules! tables {
                 }
             }
 
-            /// Passes each row that has changed since the last call to `put`, encoded. A deleted row has no value.
+            /// Encodes each row modified since the last call and passes it to `put`. Deleted rows
+            /// have no value.
             pub(crate) fn write(&mut self, put: &mut impl FnMut(&Bytes, Option<Bytes>)) {
                 $(self.$table.write(put);)*
             }
@@ -111,17 +113,17 @@ tables!(
 );
 
 impl<R: HotRow> RowTable<R> {
-    /// Whether a row is known to exist or not to exist.
+    /// Whether the row, or its absence, is cached.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.rows.contains_key(key)
     }
 
-    /// A known row, if it exists.
+    /// Returns a cached row, if it exists.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&R> {
         self.rows.get(key)?.row.as_ref()
     }
 
-    /// Adds the result of a read from the store.
+    /// Caches the result of a read from the store.
     pub(crate) fn insert_clean(&mut self, key: Bytes, row: Option<R>) {
         let bytes = key.len() + row.as_ref().map_or(0, Message::encoded_len);
         self.bytes += bytes;
@@ -133,8 +135,8 @@ impl<R: HotRow> RowTable<R> {
         self.rows.insert(key, cached);
     }
 
-    /// Takes a known row out, to change it without a copy. Until it is put back the row counts as not existing, so it
-    /// must not be looked up or [written](Self::write) in between.
+    /// Takes a cached row out so that it can be modified without cloning. The row appears absent
+    /// until it is put back, so it must not be looked up or [written](Self::write) in the meantime.
     pub(crate) fn take(&mut self, key: &[u8]) -> (RowIndex<R>, Option<R>) {
         let cached = self.rows.get_full_mut(key);
         let (index, _, cached) = cached.expect("a row is read before it is taken");
@@ -147,8 +149,8 @@ impl<R: HotRow> RowTable<R> {
         (slot, row)
     }
 
-    /// Puts back a row that was taken, changed or not. A row that did not exist and has not changed still does not
-    /// exist.
+    /// Puts back a taken row, modified or not. A row that was absent and is unmodified stays
+    /// absent.
     pub(crate) fn put_back(&mut self, slot: RowIndex<R>, row: R, has_changed: bool) {
         let cached = &mut self.rows[slot.index];
         cached.row = (slot.exists || has_changed).then_some(row);

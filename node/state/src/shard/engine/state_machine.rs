@@ -1,4 +1,4 @@
-//! Applies batches: dispatches each command to its module.
+//! Applies batches by dispatching each command to its module.
 
 use roost_base::admission;
 use roost_base::auth::ClusterSecret;
@@ -22,21 +22,21 @@ use crate::shard::recovery::renumber;
 use crate::shard::recovery::seq_gaps::Leap;
 use crate::storage::Error;
 
-/// A replicated state machine: a user shard's, or the meta shard's.
+/// A replicated state machine, for either a user shard or the meta shard.
 pub trait Machine: Send + Sync + 'static {
-    /// Applies one batch. Reads and writes go through `txn` only, so that the caller can commit them together with
-    /// the log position.
+    /// Applies one batch. All reads and writes go through `txn`, so that the caller can commit them
+    /// atomically with the log position.
     ///
     /// # Errors
-    /// Only errors of the store. A rejected command is an outcome, not an error.
+    /// Fails only on storage errors. A rejected command is an outcome, not an error.
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error>;
 
-    /// Advances the numbers that others remember, before the state is served after a recovery or a
-    /// restore. Starts after the user `after`, stops after a bounded number of rows, and returns
-    /// where the next call continues; `None` at the end.
+    /// Advances externally visible numbers before the state is served after a recovery or restore.
+    /// Starts after user `after` and processes a bounded number of rows. Returns the position for
+    /// the next call, or `None` when done.
     ///
     /// # Errors
-    /// Errors of the store, and damage to a row.
+    /// Fails on a storage error or a corrupt row.
     fn renumber(
         &self,
         txn: &mut Txn<'_>,
@@ -44,7 +44,8 @@ pub trait Machine: Send + Sync + 'static {
         after: Option<&str>,
     ) -> Result<Option<String>, Error>;
 
-    /// Whether every node applies entries at once and acts on the effects. Otherwise only the leader does.
+    /// Whether every replica applies entries immediately and acts on the effects. Otherwise only
+    /// the leader does.
     fn has_effects_on_all_replicas(&self) -> bool {
         false
     }
@@ -53,7 +54,7 @@ pub trait Machine: Send + Sync + 'static {
 /// The result of applying one batch.
 #[derive(Debug, Default)]
 pub struct BatchOutcome {
-    /// One outcome per command, in the order of the commands.
+    /// One outcome per command, in order.
     pub outcomes: Vec<Outcome>,
     /// Hints for the leader.
     pub effects: Effects,
@@ -62,11 +63,11 @@ pub struct BatchOutcome {
 /// The state machine of one user shard.
 #[derive(Clone, Debug)]
 pub struct UserShard {
-    /// Which shard this is.
+    /// Shard id.
     pub shard: ShardId,
-    /// How many user shards the cluster has; a power of two.
+    /// Number of user shards in the cluster; a power of two.
     pub shards: u32,
-    /// Computes the hashes that stand for users. All replicas must have the same secret.
+    /// Secret for hashing user ids. It must be the same on all replicas.
     pub secret: ClusterSecret,
 }
 

@@ -1,7 +1,7 @@
-//! Does jobs of the timetable.
+//! Runs timer jobs.
 //!
-//! An external job needs the world outside the cluster. A worker of the leader's node does it, and then `FinishJob` deletes
-//! it or gives it a later time. `RunJob` does all other jobs.
+//! An external job calls a system outside the cluster. A worker on the leader's node runs it, and
+//! `FinishJob` then deletes or reschedules it. `RunJob` runs all other jobs.
 
 use roost_proto::storage::{FinishJob, Job, JobId, Outcome, RunJob, job};
 use roost_proto::v1::Code;
@@ -15,14 +15,14 @@ use crate::shard::groups::management;
 use crate::shard::recovery::reconcile;
 use crate::storage::Error;
 
-/// How many jobs one command does.
+/// Maximum number of jobs that one command runs.
 const RUN_STEP_JOBS_MAX: usize = 16;
 
-/// Does due jobs that change only this shard.
+/// Runs due jobs that affect only this shard.
 pub(crate) fn run(ctx: &mut ApplyContext<'_, '_>, run: &RunJob) -> Result<Outcome, Error> {
     let (mut count, now) = (0, ctx.now());
-    // A job can make an external one before it useless. Repeating the command must find nothing to
-    // do.
+    // A job can make an earlier external job obsolete. Loop so that a retry of the command finds
+    // nothing to do.
     loop {
         let before = count;
         for &id in run.jobs.iter().filter(|id| id.due_ms <= now) {
@@ -58,7 +58,7 @@ fn run_one(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) -> Result<(), E
     }
 }
 
-/// Deletes an external job that is done, or plans its next attempt, unless the job expires before it.
+/// Deletes a completed external job, or schedules its next attempt unless the job expires first.
 pub(crate) fn finish(ctx: &mut ApplyContext<'_, '_>, finish: &FinishJob) -> Result<Outcome, Error> {
     let id = finish.job.unwrap_or_default();
     let Some(job) = timers::get(ctx, id)? else {
@@ -68,7 +68,7 @@ pub(crate) fn finish(ctx: &mut ApplyContext<'_, '_>, finish: &FinishJob) -> Resu
         return Ok(rejected(Code::Invalid, "not an external job"));
     };
     timers::remove(ctx, id);
-    // The new time is always another one, so that repeating this command changes nothing.
+    // The new due time always differs from the old one, so that a retry of this command is a no-op.
     let earliest_ms = ctx.now().max(id.due_ms.saturating_add(1));
     let due_ms = finish.retry_at_ms.max(earliest_ms);
     let retry_id = JobId { due_ms, ..id };

@@ -1,4 +1,4 @@
-//! The timetable: `Job` rows, ordered by the time at which the work is due.
+//! Timers: `Job` rows, ordered by due time.
 
 use roost_proto::storage::{Job, JobId, User, job};
 
@@ -6,7 +6,7 @@ use super::apply_context::ApplyContext;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// How long a PIN can be entered after its request. After that time it is not sent any more, either.
+/// Lifetime of a PIN, measured from its request. An expired PIN is no longer sent, either.
 pub const PIN_TTL_MS: u64 = 10 * 60 * 1000;
 
 /// Adds a job. `due_ms` is in shard time.
@@ -26,7 +26,7 @@ pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, due_ms: u64, work: job::Job) -
     id
 }
 
-/// The job with this id, if it is not done yet.
+/// Returns the job with the given id, if it is still pending.
 pub(crate) fn get(ctx: &ApplyContext<'_, '_>, id: JobId) -> Result<Option<Job>, Error> {
     ctx.txn.row(&Key::Job(ctx.home(), id.due_ms, id.number))
 }
@@ -41,7 +41,8 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_, '_>, id: JobId) {
     ctx.txn.delete_row(&key);
 }
 
-/// Plans to look after a group at this time, unless that is planned for earlier. The caller stores `user`, the group's row.
+/// Schedules maintenance for a group at `due_ms`, unless it is already scheduled earlier. The
+/// caller stores `user`, the group's row.
 pub(crate) fn schedule_group_maintenance(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -58,11 +59,11 @@ pub(crate) fn schedule_group_maintenance(
     user.group_job = Some(add(ctx, due_ms, job));
 }
 
-/// Whether a worker outside the shard must do this job. `RunJob` does the others: all internal jobs, and external ones that are
-/// no longer of use. `user` reads a user's row.
+/// Whether a worker outside the shard must run this job. `RunJob` handles the rest: all internal
+/// jobs, and obsolete external ones. `user` loads a user's row.
 ///
 /// # Errors
-/// Those of `user`.
+/// Propagates errors from `user`.
 pub fn is_external(
     id: JobId,
     job: &Job,
@@ -85,7 +86,7 @@ pub fn is_external(
     }
 }
 
-/// Whether entries wait for the webhook of this service.
+/// Whether entries are pending for this service account's webhook.
 pub(crate) fn has_pending_webhook(user: &User) -> bool {
     user.webhook.as_ref().is_some_and(|calls| {
         let mut devices = user.devices.iter();
@@ -94,7 +95,7 @@ pub(crate) fn has_pending_webhook(user: &User) -> bool {
     })
 }
 
-/// When an external job is no longer of use. `None` for internal jobs.
+/// Returns the time at which an external job expires, or `None` for internal jobs.
 #[must_use]
 pub fn expires_ms(job: &Job) -> Option<u64> {
     match &job.job {
@@ -105,7 +106,7 @@ pub fn expires_ms(job: &Job) -> Option<u64> {
     }
 }
 
-/// The end of a PIN's validity.
+/// Returns the time at which a PIN expires.
 pub(crate) fn pin_expires_ms(requested_ms: u64) -> u64 {
     requested_ms.saturating_add(PIN_TTL_MS)
 }

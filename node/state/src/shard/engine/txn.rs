@@ -1,7 +1,8 @@
-//! The state as commands see it while batches are applied: the stored rows, overlaid with everything written since.
+//! The view of the state that commands have while batches are applied: the stored rows, overlaid
+//! with all pending writes.
 //!
-//! Rows that many commands touch are *hot*: they are kept decoded ([`KnownRows`]) and encoded once, at the end. All
-//! other rows are encoded when they are put.
+//! Rows that many commands touch are *hot*: they are cached in decoded form ([`RowCache`]) and
+//! encoded once, at the end. All other rows are encoded on write.
 
 use std::collections::{BTreeMap, HashMap, btree_map};
 use std::iter::Peekable;
@@ -21,33 +22,35 @@ use crate::storage::{self, Column, Op, Read, Rows, value};
 struct PendingWrite {
     /// `None` if the row is deleted.
     value: Option<Bytes>,
-    /// The store does not have this row. If the row is deleted again, nothing needs to be written.
+    /// Whether the row is absent from the store. If so, deleting it again requires no write.
     is_new: bool,
-    /// The row was deleted and then set again, both in this transaction. The store gets both writes, because it deletes
-    /// entries by RocksDB's `SingleDelete`, which allows one put per deletion.
+    /// Whether the row was deleted and then set again in this transaction. The store receives both
+    /// writes, because it deletes entries with RocksDB's `SingleDelete`, which allows only one put
+    /// per delete.
     is_replaced: bool,
 }
 
-/// Reads from the store and collects writes. All rows are in the state column, addressed by encoded key.
+/// Reads from the store and buffers writes. All rows are in the state column and addressed by
+/// encoded key.
 pub struct Txn<'a> {
     store: &'a dyn Read,
     home: Home,
-    /// Deleted ranges. These deletions come before everything in `written`.
+    /// Deleted ranges. These deletes precede everything in `written`.
     deleted_ranges: Vec<Range<Bytes>>,
     written: BTreeMap<Bytes, PendingWrite>,
-    /// Rows that [`Txn::fetch`] has read ahead, as the store has them.
+    /// Rows prefetched by [`Txn::fetch`], as stored.
     fetched: HashMap<Bytes, Option<Bytes>, RandomState>,
     cache: RowCache,
 }
 
 impl<'a> Txn<'a> {
-    /// A view of a replica's state.
+    /// Starts a transaction on a replica's state.
     #[must_use]
     pub fn new(store: &'a dyn Read, home: Home) -> Self {
         Self::with_cache(store, home, RowCache::default())
     }
 
-    /// As [`Txn::new`], with the decoded rows that the last transaction has left.
+    /// Like [`Txn::new`], but reuses the row cache of the previous transaction.
     #[must_use]
     pub fn with_cache(store: &'a dyn Read, home: Home, cache: RowCache) -> Self {
         Self {
@@ -60,19 +63,20 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// The replica and the generation of the state.
+    /// Returns the replica and generation of the state.
     #[must_use]
     pub fn home(&self) -> Home {
         self.home
     }
 
-    /// All writes: deleted ranges first, then single rows in key order.
+    /// Returns all writes: range deletes first, then individual rows in key order.
     #[must_use]
     pub fn into_ops(self) -> Vec<Op> {
         self.finish().0
     }
 
-    /// As [`Txn::into_ops`], with the decoded rows for the next transaction. They are valid once all writes are stored.
+    /// Like [`Txn::into_ops`], but also returns the row cache for the next transaction. The cache
+    /// is valid once all writes are stored.
     #[must_use]
     pub fn finish(mut self) -> (Vec<Op>, RowCache) {
         self.flush();
@@ -91,10 +95,10 @@ impl<'a> Txn<'a> {
         (ops, self.cache)
     }
 
-    /// The value of a key, as this transaction sees it. Not for hot rows.
+    /// Returns the value of a key as seen by this transaction. Not for hot rows.
     ///
     /// # Errors
-    /// What the store reports.
+    /// Fails on a storage error.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
         match self.written.get(key) {
             Some(row) => Ok(row.value.clone()),
@@ -106,11 +110,11 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Reads rows ahead, all in one call. This costs a fraction of reading them one by one, above all for rows that do
-    /// not exist.
+    /// Prefetches rows in a single call. This is much cheaper than reading them one by one,
+    /// especially for rows that do not exist.
     ///
     /// # Errors
-    /// What the store reports.
+    /// Fails on a storage error.
     pub fn fetch<'k>(&mut self, keys: impl Iterator<Item = Key<'k>>) -> Result<(), storage::Error> {
         let missing = keys.filter_map(|key| {
             let bytes = key.bytes();
@@ -120,7 +124,7 @@ impl<'a> Txn<'a> {
             (!is_loaded).then(|| Bytes::copy_from_slice(&bytes))
         });
         let mut keys: Vec<Bytes> = missing.collect();
-        // Reading a single row ahead saves nothing.
+        // Prefetching a single row saves nothing.
         if keys.len() > 1 {
             keys.sort_unstable();
             keys.dedup();
@@ -130,7 +134,7 @@ impl<'a> Txn<'a> {
         Ok(())
     }
 
-    /// Drops the rows that [`Txn::fetch`] has read. Each batch of commands needs other rows.
+    /// Discards the rows prefetched by [`Txn::fetch`]. Each batch needs different rows.
     pub fn clear_fetched(&mut self) {
         self.fetched.clear();
     }
@@ -165,7 +169,7 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Deletes all keys of a half-open range. Not for hot rows.
+    /// Deletes all keys in a half-open range. Not for hot rows.
     pub fn delete_range(&mut self, range: Range<Bytes>) {
         if range.start < range.end {
             self.written.retain(|key, _| !range.contains(key));
@@ -173,11 +177,11 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// All rows of a half-open range, ascending, as this transaction sees them. For hot rows, call [`Txn::flush`]
-    /// first.
+    /// Returns the rows in a half-open range as seen by this transaction, in ascending order. For
+    /// hot rows, call [`Txn::flush`] first.
     #[must_use]
     pub fn scan(&self, range: Range<Bytes>) -> Scan<'_> {
-        // `BTreeMap::range` panics if the end is before the start. Such a range counts as empty here.
+        // `BTreeMap::range` panics if the end precedes the start. Treat such a range as empty.
         let end = range.end.max(range.start.clone());
         let range = range.start..end;
         Scan {
@@ -187,17 +191,17 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Encodes the hot rows that have changed, so that scans see them.
+    /// Encodes modified hot rows so that scans see them.
     pub fn flush(&mut self) {
         self.cache.write(&mut |key, value| {
             self.written.entry(key.clone()).or_default().value = value;
         });
     }
 
-    /// A decoded row. Not for hot rows.
+    /// Reads and decodes a row. Not for hot rows.
     ///
     /// # Errors
-    /// What the store reports, and damage to the row.
+    /// Fails on a storage error or if the row is corrupt.
     pub fn row<M: Message + Default>(&self, key: &Key<'_>) -> Result<Option<M>, storage::Error> {
         self.read_decoded(key, &key.bytes())
     }
@@ -220,8 +224,8 @@ impl<'a> Txn<'a> {
         self.put(key, value);
     }
 
-    /// Sets a row that the store does not have: its number is new, or a read has just found no row. If the row is
-    /// deleted again in this transaction, nothing is written.
+    /// Sets a row that is known to be absent from the store, because its number is new or a read
+    /// just found nothing. If the row is deleted again in this transaction, nothing is written.
     pub fn put_new_row(&mut self, key: &Key<'_>, row: &impl Message) {
         let key = key.encode();
         let value = value::encode(&key, row);
@@ -240,18 +244,18 @@ impl<'a> Txn<'a> {
         self.delete(key.encode());
     }
 
-    /// A copy of a hot row.
+    /// Returns a clone of a hot row.
     ///
     /// # Errors
-    /// As [`Txn::row`].
+    /// Same as [`Txn::row`].
     pub fn hot<R: HotRow>(&mut self, key: &Key<'_>) -> Result<Option<R>, storage::Error> {
         self.hot_ref(key).map(Option::<&R>::cloned)
     }
 
-    /// A reference to a hot row.
+    /// Returns a reference to a hot row.
     ///
     /// # Errors
-    /// As [`Txn::row`].
+    /// Same as [`Txn::row`].
     pub fn hot_ref<R: HotRow>(&mut self, key: &Key<'_>) -> Result<Option<&R>, storage::Error> {
         let bytes = key.bytes();
         self.ensure_cached::<R>(key, &bytes)?;
@@ -270,11 +274,11 @@ impl<'a> Txn<'a> {
         Ok(())
     }
 
-    /// Takes a hot row out, to change it without a copy. Until [`Txn::put_back`] the row counts as not existing, also
-    /// for [`Txn::flush`].
+    /// Takes a hot row out so that it can be modified without cloning. Until [`Txn::put_back`], the
+    /// row appears absent, including to [`Txn::flush`].
     ///
     /// # Errors
-    /// As [`Txn::row`].
+    /// Same as [`Txn::row`].
     pub fn take_hot<R: HotRow>(
         &mut self,
         key: &Key<'_>,
@@ -284,7 +288,7 @@ impl<'a> Txn<'a> {
         Ok(R::table(&mut self.cache).take(&bytes))
     }
 
-    /// Puts back a row that was taken, changed or not.
+    /// Puts back a taken row, modified or not.
     pub fn put_back<R: HotRow>(&mut self, slot: RowIndex<R>, row: R, has_changed: bool) {
         R::table(&mut self.cache).put_back(slot, row, has_changed);
     }
@@ -299,10 +303,10 @@ impl<'a> Txn<'a> {
         self.set_hot::<R>(key, None);
     }
 
-    /// A user's row.
+    /// Returns a user's row.
     ///
     /// # Errors
-    /// As [`Txn::row`].
+    /// Same as [`Txn::row`].
     pub fn user(&mut self, name: &str) -> Result<Option<User>, storage::Error> {
         self.hot(&Key::User(self.home, name))
     }
@@ -317,7 +321,7 @@ impl<'a> Txn<'a> {
     }
 }
 
-/// See [`Txn::scan`].
+/// Iterator returned by [`Txn::scan`].
 pub struct Scan<'a> {
     written: Peekable<btree_map::Range<'a, Bytes, PendingWrite>>,
     stored: Peekable<Rows<'a>>,
@@ -359,7 +363,7 @@ impl Iterator for Scan<'_> {
     }
 }
 
-/// Reads the state column, whatever column the caller names.
+/// Always reads the state column, ignoring the column argument.
 impl Read for Txn<'_> {
     fn get(&self, _: Column, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
         self.get(key)
@@ -402,8 +406,8 @@ mod tests {
         user.map(|user| user.entries)
     }
 
-    /// Goal: a transaction sees the rows that the last one has left, without reading the store. Method: nothing is
-    /// written to the store.
+    /// A transaction sees the rows cached by the previous one without reading the store, which
+    /// stays empty in this test.
     #[test]
     fn row_cache_carries_over_to_next_batch() {
         let store = MemoryStore::new();
@@ -425,7 +429,7 @@ mod tests {
         assert_eq!(seen, [Some(1), Some(20), None]);
     }
 
-    /// Goal: the rows of one kind stay within their bound and do not push out rows of another kind.
+    /// The cached rows of one type stay within their limit and do not evict rows of other types.
     #[test]
     fn row_cache_is_bounded_per_type() {
         let store = MemoryStore::new();

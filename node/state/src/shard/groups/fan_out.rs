@@ -1,8 +1,9 @@
-//! The way of a message from a group to all its members.
+//! Fan-out of a message from a group to all its members.
 //!
-//! The group accepts a message as a user's queue does: each id once, in the order of its sender. Then the message goes to the queues
-//! of all members at that moment, through the outbox, in the order in which the group has accepted it. One row of the outbox carries
-//! the message once for many members. Users who were only asked to become members get it, too: their shard knows whether they are.
+//! A group accepts messages like a user's queue: each id once, in the sender's order. The message
+//! then goes through the outbox to the queues of all current members, in the order in which the
+//! group accepted it. One outbox row carries a single copy of the message for many members. Invited
+//! users are included, because only their own shard knows whether they have joined.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -28,7 +29,7 @@ use crate::storage::keys::Key;
 
 pub(crate) const NOT_A_MEMBER: &str = "there is no such group, or you are not a member";
 
-/// The members of a group with their numbers, in the order in which they have joined.
+/// Returns the members of a group with their numbers, in join order.
 pub(crate) fn load_members(
     ctx: &ApplyContext<'_, '_>,
     group: &str,
@@ -38,9 +39,9 @@ pub(crate) fn load_members(
     numbered_rows::rows(&*ctx.txn, 0..u64::MAX, key).collect()
 }
 
-/// What a command knows of one sender in a group, for all of its messages.
+/// State of one sender in a group, loaded once for all messages of a command.
 pub(crate) struct GroupSender {
-    /// The sender's number and row, or why nothing is taken.
+    /// The sender's number and row, or the reason why their messages are rejected.
     sender: Result<(u64, MemberRow), Rejection>,
     recipients: Vec<Recipient>,
 }
@@ -71,7 +72,8 @@ impl GroupSender {
     }
 }
 
-/// Passes a message on to all members but its sender, or gives the reason why not. The caller stores `user`, the group's row.
+/// Fans out a message to all members except the sender, or returns the rejection. The caller stores
+/// `user`, the group's row.
 pub(crate) fn post(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -97,7 +99,7 @@ pub(crate) fn post(
     Ok(Ok(()))
 }
 
-/// Gives a message or notice the next place in the group. The caller stores `user`, the group's row.
+/// Assigns the group's next seq to a message or notice. The caller stores `user`, the group's row.
 pub(crate) fn assign_seq(group: &str, user: &mut User, envelope: Envelope) -> Envelope {
     let message_ref = Cursor {
         incarnation: user.incarnation,
@@ -111,7 +113,7 @@ pub(crate) fn assign_seq(group: &str, user: &mut User, envelope: Envelope) -> En
     }
 }
 
-/// Passes a message or notice on to these members. Returns those whose shards have no room for it.
+/// Enqueues a message or notice for the given members. Returns those whose shard's outbox is full.
 pub(crate) fn send(
     ctx: &mut ApplyContext<'_, '_>,
     to: &[Recipient],
@@ -129,8 +131,8 @@ pub(crate) fn send(
     Ok(blocked)
 }
 
-/// Adds a message or notice of a group to the queues of its members in this shard, and tells the group who has joined, and who is no
-/// member. False if there is nothing to add.
+/// Appends a group message or notice to the queues of the members in this shard, and reports to the
+/// group who has joined and who is not a member. Returns false if there is nothing to append.
 pub(crate) fn deliver(
     ctx: &mut ApplyContext<'_, '_>,
     message: &GroupMessage,
@@ -145,7 +147,7 @@ pub(crate) fn deliver(
     );
     let mut response = GroupResponse {
         incarnation: message_ref.incarnation,
-        // A check is no message, so nobody waits for its ticks.
+        // A check is not a message, so no receipts are expected for it.
         message_ref: if message.membership() == Membership::Check {
             0
         } else {
@@ -153,7 +155,8 @@ pub(crate) fn deliver(
         },
         ..GroupResponse::default()
     };
-    // A notice counts for the user who has changed the group, so more groups give no larger share.
+    // A notice is charged to the user who changed the group, so that more groups do not yield a
+    // larger share.
     let holder = ctx.user_hash(change.as_ref().map_or(&envelope.from, |change| &change.by));
     let mut undelivered = Vec::new();
     for recipient in &message.to {
@@ -198,8 +201,8 @@ pub(crate) fn deliver(
     Ok(true)
 }
 
-/// Applies `membership` to one recipient, and adds to `answer` what the group must learn. Returns
-/// whether the message is for this recipient.
+/// Applies `membership` to one recipient, and records in `response` what the group needs to know.
+/// Returns whether the recipient should get the message.
 fn update_membership(
     ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
@@ -227,7 +230,7 @@ fn update_membership(
     Ok(joined.is_some())
 }
 
-/// Adds an entry to a member's queue. False if there is no room.
+/// Appends an entry to a member's queue. Returns false if the queue is full.
 fn append(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -238,7 +241,7 @@ fn append(
     let Some(mut user) = ctx.account(name)? else {
         return Ok(false);
     };
-    // The message may be too late, or have no room. The text that it takes back must still disappear.
+    // Even if the message has expired or does not fit, the text that it redacts must be removed.
     redaction::redact(ctx, name, &mut user, &envelope)?;
     if ttl_ms == 0 {
         ctx.txn.put_user(name, user);
@@ -247,7 +250,8 @@ fn append(
     let bytes = entries::entry_bytes(&envelope);
     let counted = match eviction::ensure_capacity(ctx, name, &mut user, holder, bytes)? {
         Capacity::Available { counted } => Some(counted),
-        // The sender has its answer and does not try again, so the queue exceeds its bound until the entries are deleted.
+        // The sender already has its response and will not retry, so the queue exceeds its limit
+        // until the entries are deleted.
         Capacity::RetryLater => eviction::may_overfill(ctx, &user, bytes).then_some(true),
         Capacity::Exhausted(_) => None,
     };
@@ -265,7 +269,8 @@ fn append(
     Ok(counted.is_some())
 }
 
-/// Tells the sender of a message which members do not get it. Nobody is told about a notice.
+/// Notifies the sender of a message about the members that will not receive it. Undelivered notices
+/// are not reported.
 fn notify_undelivered(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -287,7 +292,7 @@ fn notify_undelivered(
     Ok(())
 }
 
-/// The change of the group that a notice tells.
+/// Returns the group change in a notice, if any.
 fn decode_group_notice(envelope: &Envelope) -> Option<GroupNotice> {
     if envelope.kind() != Kind::Notice {
         return None;
@@ -298,7 +303,7 @@ fn decode_group_notice(envelope: &Envelope) -> Option<GroupNotice> {
     }
 }
 
-/// The body of a notice for one member. A new or former member is told only of itself.
+/// Builds the notice body for one member. A joining or leaving member sees only their own change.
 fn notice_body_for(change: &GroupNotice, user: &str, membership: Membership) -> Bytes {
     let (mut change, user) = (change.clone(), vec![user.to_owned()]);
     match membership {
@@ -309,7 +314,7 @@ fn notice_body_for(change: &GroupNotice, user: &str, membership: Membership) -> 
     notice_body(change)
 }
 
-/// The body of a notice about a group.
+/// Encodes the body of a group notice.
 pub(crate) fn notice_body(change: GroupNotice) -> Bytes {
     let notice = Notice {
         notice: Some(notice::Notice::GroupChanged(change)),

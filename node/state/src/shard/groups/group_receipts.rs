@@ -1,13 +1,17 @@
-//! Which members of a group have a message, and who has read it.
+//! Tracks which members of a group have received and read each message.
 //!
-//! The shard of each member names the messages that the member has acknowledged ([`delivered`](crate::shard::queue::delivery_receipts)) or read
-//! ([`read_marks`](crate::shard::queue::read_marks)). When all who were to get a message have it, its sender gets a *delivered* receipt; when all
-//! have read it, a *read* receipt. So one message causes at most two receipts, however large the group is. Who has it so far is told
-//! on request. Nobody waits for a user who turns out to be no member, or whose account has ended.
+//! Each member's shard reports the messages that the member has acked
+//! ([`delivery_receipts`](crate::shard::queue::delivery_receipts)) or read
+//! ([`read_marks`](crate::shard::queue::read_marks)). The sender gets a *delivered* receipt once
+//! all recipients have the message, and a *read* receipt once all have read it. A message therefore
+//! causes at most two receipts, regardless of group size. Per-member status is available on
+//! request. Users who turn out not to be members, or whose accounts were removed, are not waited
+//! for.
 //!
-//! A set of members has a bit for each place in the group. The place is in the low bits of the member's number. The next member gets
-//! the place of one who has left, with another number, so the sets stay small. Sets of earlier messages still mean the former member,
-//! because a member is only told of for messages behind its [`MemberRow::since`](roost_proto::storage::MemberRow).
+//! A member set is a bitmap with one bit per slot in the group. The slot is in the low bits of the
+//! member number. A new member reuses the slot of one who left, under a different number, so the
+//! sets stay small. The sets of earlier messages still refer to the former member, because a member
+//! is reported only for messages after its [`MemberRow::since`](roost_proto::storage::MemberRow).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,36 +28,37 @@ use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// How long it is known who has a message.
+/// Retention period for per-member receipts.
 const RETENTION_MS: u64 = 30 * DAY_MS;
 
-/// For how many messages of one group it is known. Older ones keep one tick.
+/// Maximum number of messages per group whose receipts are tracked. Older messages stay in the
+/// *accepted* status.
 pub const TRACKED_MESSAGES_MAX: u64 = 100_000;
 
-/// How many old rows are deleted for each new one beyond [`TICKS_MAX`].
+/// Number of old rows deleted for each new row beyond [`TRACKED_MESSAGES_MAX`].
 const PRUNE_BATCH_ROWS: usize = 4;
 
-/// How many messages a read mark reaches back over, at most.
+/// Maximum number of earlier messages that one read mark covers.
 const READ_BACK_MAX: u64 = 1024;
 
 const SLOT_BITS: u32 = 10;
 
-/// Members of a group. Each has a place of its own. A further one gets `QUEUE_FULL`.
+/// Maximum number of members per group; each has its own slot. Adding more gets `QUEUE_FULL`.
 pub const MEMBERS_MAX: usize = 1 << SLOT_BITS;
 
-/// Statuses that messages have reached: the seqs, by sender and status.
+/// Seqs of the messages that have reached a new status, by sender and status.
 type StatusChanges = BTreeMap<(u64, Status), Vec<v1::Range>>;
 
-/// What a receipt says of a member and a message.
+/// The status that a receipt reports for one member and message.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mark {
     Delivered,
     Read,
-    /// The member does not get the message any more.
+    /// The member will never receive the message.
     Dropped,
 }
 
-/// Numbers for new members: the places that these members leave free.
+/// Returns the slots not used by the given members.
 pub(crate) fn free_slots(members: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
     let mut is_taken = [false; MEMBERS_MAX];
     for number in members {
@@ -64,12 +69,12 @@ pub(crate) fn free_slots(members: impl Iterator<Item = u64>) -> impl Iterator<It
         .filter_map(|(slot, is_taken)| (!is_taken).then_some(slot))
 }
 
-/// The number of the member that is the `count`th one of the group and gets this place.
+/// Returns the member number for the group's `count`th member in the given slot.
 pub(crate) fn member_number(count: u64, slot: u64) -> u64 {
     count << SLOT_BITS | slot
 }
 
-/// Begins to count who has a new message. The caller stores `user`, the group's row.
+/// Starts tracking receipts for a new message. The caller stores `user`, the group's row.
 pub(crate) fn start_tracking(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -98,8 +103,8 @@ pub(crate) fn start_tracking(
     Ok(())
 }
 
-/// Deletes the oldest rows that are too old or too many, at most `max`. Returns when the next one will be too old. The caller stores
-/// `user`.
+/// Deletes up to `max` of the oldest rows that have expired or exceed the limit. Returns the time
+/// at which the next row expires. The caller stores `user`.
 pub(crate) fn prune(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -123,7 +128,8 @@ pub(crate) fn prune(
     Ok(None)
 }
 
-/// Takes what the shard of a member says, and tells senders whose messages have reached everybody. False if there is no such group.
+/// Applies a receipt from a member's shard, and notifies senders whose messages have reached all
+/// recipients. Returns false if the group does not exist.
 pub(crate) fn handle_receipt(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -159,7 +165,7 @@ pub(crate) fn handle_receipt(
     Ok(true)
 }
 
-/// Notes that these members do not get a message.
+/// Records that the given members will not receive a message.
 pub(crate) fn drop_recipients(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -179,27 +185,28 @@ pub(crate) fn drop_recipients(
     notify_senders(ctx, group, user, changes)
 }
 
-/// The status of a message to a group.
+/// Returns the status of a group message.
 pub(crate) fn status(ctx: &ApplyContext<'_, '_>, group: &str, seq: u64) -> Result<Status, Error> {
     let receipts: Option<GroupReceipts> =
         ctx.txn.row(&Key::GroupReceipts(ctx.home(), group, seq))?;
     Ok(receipts.as_ref().map_or(Status::Accepted, aggregate_status))
 }
 
-/// Whether the member with this number is in a set of [`GroupReceipts`], if it was a member when the message came.
+/// Whether a member set of [`GroupReceipts`] contains the given member number. Meaningful only if
+/// the user was a member when the message was accepted.
 #[must_use]
 pub fn contains(members: &[u8], number: u64) -> bool {
     let (byte, bit) = bit_position(number);
     members.get(byte).is_some_and(|byte| byte & bit != 0)
 }
 
-/// The number of members in a set of [`GroupReceipts`].
+/// Returns the size of a member set of [`GroupReceipts`].
 #[must_use]
 pub fn count(members: &[u8]) -> u32 {
     members.iter().map(|byte| byte.count_ones()).sum()
 }
 
-/// Sets a mark of these members for some messages.
+/// Applies a mark to the given members for a range of messages.
 fn apply_mark(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -227,7 +234,7 @@ fn apply_mark(
     Ok(())
 }
 
-/// False if the mark changes nothing.
+/// Returns false if the mark changes nothing.
 fn mark_member(receipts: &mut GroupReceipts, member: u64, mark: Mark) -> bool {
     let change = |members: &mut Bytes, change: fn(&mut Vec<u8>, u64)| {
         let mut set = members.to_vec();
@@ -250,7 +257,8 @@ fn mark_member(receipts: &mut GroupReceipts, member: u64, mark: Mark) -> bool {
     true
 }
 
-/// Tells the senders. Without room in the outbox a receipt is left out; the sender's device learns the status when it asks.
+/// Enqueues receipts for the senders. If the outbox is full, the receipt is dropped; the sender's
+/// device can still query the status.
 fn notify_senders(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -285,7 +293,8 @@ fn load_rows(
     rows.take(max).collect()
 }
 
-/// A message that was for nobody stays accepted. If all who were to get it are gone, it counts as delivered, but never as read.
+/// Computes a message's overall status. A message without recipients stays accepted. If all its
+/// recipients were dropped, it counts as delivered but never as read.
 fn aggregate_status(receipts: &GroupReceipts) -> Status {
     let covers_all = |members: &[u8]| {
         let mut expected = receipts.recipients.iter().enumerate();

@@ -1,10 +1,11 @@
-//! Groups: their names and members, and who may change them.
+//! Group management: names, members and permissions.
 //!
-//! A group is an address of its own. It has a user's row, but no devices and no entries.
+//! A group has its own address and a user row, but no devices or entries.
 //!
-//! Whoever is added is asked first, because the own shard of each user decides about that ([`memberships`](super::memberships)). The
-//! others hear of new members when all shards have answered, or after [`NEWS_MS`]. Nobody hears of users who do not join. So the work
-//! grows with the number of members, whoever they are.
+//! Added users are invited first, because each user's own shard decides whether they join
+//! ([`memberships`](super::memberships)). New members are announced to the others once all shards
+//! have responded, or after [`ANNOUNCE_DELAY_MS`]. Users who do not join are never announced. The
+//! work therefore grows with the number of members, whoever they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,27 +29,27 @@ use crate::shard::engine::{outbox, timers};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Users that one change names.
+/// Maximum number of users in one group change.
 pub const NAMES_MAX: usize = MEMBERS_MAX;
 
 const GROUP_FULL: &str = "a group has at most 1,024 members";
 
-/// How long the news of a change waits for a member.
+/// Time to live of a change notice in a member's queue.
 const NOTICE_TTL_MS: u64 = 30 * DAY_MS;
 
-/// How long members wait for the news of others who have joined, if some shards do not answer.
+/// Delay before new members are announced if some shards have not responded.
 const ANNOUNCE_DELAY_MS: u64 = 1_000;
 
-/// Bytes that a name in a notice takes besides its own.
+/// Encoding overhead of each name in a notice, in bytes.
 const NAME_OVERHEAD_BYTES: usize = 4;
 
-/// How many old ticks one job deletes.
+/// Number of old receipt rows that one job deletes.
 const PRUNE_STEP_ROWS: usize = 256;
 
-/// The shortest time between two jobs that delete old ticks.
+/// Minimum interval between jobs that delete old receipt rows.
 const PRUNE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 
-/// Creates or changes a group, and tells its members.
+/// Creates or changes a group, and notifies its members.
 pub(crate) fn change(
     ctx: &mut ApplyContext<'_, '_>,
     change: &ChangeGroup,
@@ -62,7 +63,7 @@ pub(crate) fn change(
         return Ok(rejected(Code::Invalid, reason));
     }
     let before = match (ctx.txn.user(name)?, action) {
-        // The command was applied before.
+        // The command was already applied.
         (Some(_), Action::Create(_)) => return Ok(done(false)),
         (Some(user), _) => GroupState::load(ctx, name, user)?,
         (None, Action::Create(_)) => GroupState::new(ctx, name)?,
@@ -82,7 +83,7 @@ pub(crate) fn change(
             Ok(()) => apply(ctx, &before, after, by, edit),
             Err(rejection) => Ok(rejection),
         },
-        // Members are not told of a new code.
+        // Members are not notified of a new invite code.
         Action::Invite(hash) => Ok(before
             .check_permission(by, &empty_edit)
             .err()
@@ -99,11 +100,12 @@ pub(crate) fn change(
     }
 }
 
-/// Why an action is rejected before any row is read.
+/// Validates an action without reading any rows. Returns the reason if it is invalid.
 fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
     let is_app_group = group.starts_with(APP_GROUP_PREFIX);
     let edit = match action {
-        // A user could otherwise take the address before the app does, and get the app's messages to it.
+        // Otherwise a user could claim the address before the app does, and receive the app's
+        // messages to it.
         Action::Create(_) if is_app_group => {
             return Some("only services make groups with such an address");
         }
@@ -114,7 +116,7 @@ fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
     if edit.add.len() + edit.remove.len() + edit.roles.len() > NAMES_MAX {
         return Some("a change of a group names at most 1,024 people");
     }
-    // The group could end at once, and a repeated command would create it again.
+    // The group could be deleted immediately, and a retried command would then recreate it.
     let may_be_empty = matches!(action, Action::Create(_)) && !edit.remove.is_empty();
     may_be_empty.then_some("a new group has no member to remove")
 }
@@ -125,7 +127,7 @@ fn adds_member(edit: &GroupEdit) -> bool {
     add.any(|user| is_individual(user) && !removed.contains(user))
 }
 
-/// Applies an edit to `after`, and stores and tells all that differs from `before`.
+/// Applies an edit to `after`, then stores and announces the differences from `before`.
 fn apply(
     ctx: &mut ApplyContext<'_, '_>,
     before: &GroupState,
@@ -142,7 +144,7 @@ fn apply(
         avatar_type: new.avatar_type.clone(),
         ..Profile::default()
     });
-    // A repeated command sends no second notice.
+    // A retried command must not send a second notice.
     let has_new_avatar = profile.is_some() && ctx.txn.row(&profile_key)? != profile;
     if after != *before || has_new_avatar {
         let is_removal = !edit.remove.is_empty() && only_removes(edit);
@@ -168,7 +170,7 @@ fn apply(
     Ok(done(false))
 }
 
-/// Takes the answer of a shard about some members. False if there is no such group.
+/// Handles a shard's response about some members. Returns false if the group does not exist.
 pub(crate) fn handle_response(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -219,7 +221,7 @@ pub(crate) fn handle_response(
     Ok(true)
 }
 
-/// Asks the shards of these members to confirm their memberships.
+/// Requests that the given members' shards confirm their memberships.
 pub(crate) fn check_members(
     ctx: &mut ApplyContext<'_, '_>,
     group: &GroupState,
@@ -238,8 +240,9 @@ pub(crate) fn check_members(
     outbox::enqueue_group_message(ctx, members, &envelope, NOTICE_TTL_MS, Membership::Check)
 }
 
-/// Ends memberships that their users' shards hold and the group does not list. Usually the user was
-/// just removed, and this changes nothing. After a recovery, the group or the removal was lost.
+/// Removes memberships that the users' shards hold but the group does not list. Usually the user
+/// was just removed, and this is a no-op. After a recovery, it means that the group or the removal
+/// was lost.
 fn remove_unlisted(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -266,8 +269,8 @@ fn remove_unlisted(
     Ok(())
 }
 
-/// Looks after a group: tells its members who has joined, and deletes old ticks. This is the work of the group's job, which is deleted
-/// already.
+/// Announces new members and deletes old receipt rows. Runs as the group's job, which has already
+/// been deleted.
 pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
     let Some(mut user) = ctx.txn.user(name)?.filter(|user| user.is_group) else {
         return Ok(());
@@ -287,18 +290,21 @@ pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Res
     Ok(())
 }
 
-/// Why a group changes.
+/// Cause of a group change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// A member wants it. Rejected if a shard has no room for the news.
+    /// A member requested the change. It is rejected if any shard's outbox has no capacity for the
+    /// notice.
     Request,
-    /// Nothing keeps a member in a group. The members of a shard without room miss the news, but not the one who is removed.
+    /// A removal, which is never blocked. Members on a shard whose outbox is full miss the notice,
+    /// but the removed member always gets it.
     Removal,
-    /// The shard of some members has answered, and needs no answer itself.
+    /// A response from some members' shard, which needs no reply.
     Response,
 }
 
-/// Stores a changed group, and tells its members. `told` says who has changed it. False, with nothing written, if there is no room.
+/// Stores a changed group and notifies its members. `notice` identifies who made the change.
+/// Returns false and writes nothing if the outbox is full.
 fn store(
     ctx: &mut ApplyContext<'_, '_>,
     before: &GroupState,
@@ -350,7 +356,8 @@ fn store(
     Ok(true)
 }
 
-/// Tells the members of a change, and asks new ones. New and `former` members get a notice about themselves alone.
+/// Notifies members of a change and invites new ones. New and `former` members get a notice about
+/// themselves only.
 fn notify_members(
     ctx: &mut ApplyContext<'_, '_>,
     before: &GroupState,
@@ -381,7 +388,8 @@ fn notify_members(
     }
     outbox::enqueue_group_message(ctx, &new, &envelope, NOTICE_TTL_MS, Membership::Join)?;
     if !new.is_empty() {
-        // Pays in advance for `tell_news`, which names each new member, twice if they have a role.
+        // Charge in advance for `announce_joins`, which lists each new member, twice if they have a
+        // role.
         let names = new
             .iter()
             .map(|new| match after.members[&new.number].role() {
@@ -399,7 +407,8 @@ fn notify_members(
     Ok(true)
 }
 
-/// Tells all members who has joined since the last time. The caller stores the group's user.
+/// Notifies all members of who has joined since the last announcement. The caller stores the
+/// group's user row.
 fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Result<(), Error> {
     let mut joined: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (number, member) in &mut group.members {
@@ -425,7 +434,7 @@ fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Res
             by,
             ..GroupNotice::default()
         };
-        // A single new member knows of itself already.
+        // A sole new member already knows that they joined.
         let to = group.recipients(|number| numbers != [number]);
         let envelope = next_notice(ctx, group, notice);
         let missed = fan_out::send(ctx, &to, &envelope, NOTICE_TTL_MS)?;
@@ -434,7 +443,7 @@ fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Res
     Ok(())
 }
 
-/// A notice at the next place in the group.
+/// Builds a notice with the group's next seq.
 fn next_notice(
     ctx: &ApplyContext<'_, '_>,
     group: &mut GroupState,

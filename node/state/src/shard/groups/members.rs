@@ -1,5 +1,5 @@
-//! The members of a group and their roles, in memory. [`groups`](super::management) changes a copy, compares it with the original, and stores
-//! and tells the difference.
+//! In-memory view of a group's members and roles. [`management`](super::management) modifies a
+//! copy, compares it with the original, and then stores and announces the difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::shard::engine::rejection::rejected;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// The rows of a group, while a command works on them.
+/// A group's rows, loaded for the duration of a command.
 #[derive(Clone, PartialEq)]
 pub(crate) struct GroupState {
     pub(crate) name: String,
@@ -37,7 +37,7 @@ pub(crate) fn only_removes(edit: &GroupEdit) -> bool {
     *edit == removal
 }
 
-/// A member as others see it.
+/// Converts a member row to its public representation.
 pub fn to_group_member(member: &MemberRow) -> GroupMember {
     GroupMember {
         user: member.user.clone(),
@@ -61,7 +61,8 @@ impl GroupState {
         })
     }
 
-    /// A group without members. It continues from an erased one of the same address.
+    /// Creates a group without members, continuing the numbering of any erased group with the same
+    /// address.
     pub(crate) fn new(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Self, Error> {
         let user = User {
             is_group: true,
@@ -102,13 +103,14 @@ impl GroupState {
         self.members.get(number).map(MemberRow::role)
     }
 
-    /// The row of this member, if it is still the same one.
+    /// Returns the member's row, if the number still belongs to the same user.
     pub(crate) fn member_mut(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
         let row = self.members.get_mut(&member.number)?;
         (row.user == member.user).then_some(row)
     }
 
-    /// Owners may change everything, administrators everything but roles and owners. Others may leave.
+    /// Checks that `by` may make an edit. Owners may change everything, and administrators
+    /// everything except roles and owners. Other members may only leave.
     pub(crate) fn check_permission(&self, by: &str, edit: &GroupEdit) -> Result<(), Outcome> {
         let Some(role) = self.role(by) else {
             return Err(rejected(Code::NotFound, NOT_A_MEMBER));
@@ -129,7 +131,7 @@ impl GroupState {
         }
     }
 
-    /// False if the group would have too many members.
+    /// Applies an edit. Returns false if the group would have too many members.
     pub(crate) fn apply(&mut self, by: &str, edit: &GroupEdit) -> bool {
         if !edit.name.is_empty() {
             self.row.name.clone_from(&edit.name);
@@ -139,7 +141,7 @@ impl GroupState {
         }
         for user in &edit.remove {
             if self.remove(user) && user != by {
-                // The former member may know the code, and is not to come back with it.
+                // The removed member may know the invite code and must not rejoin with it.
                 self.row.invite_hash.clear();
             }
         }
@@ -156,7 +158,7 @@ impl GroupState {
         true
     }
 
-    /// Adds users who are to be asked. False if there are too many.
+    /// Adds users as invited. Returns false if there are too many.
     pub(crate) fn add(&mut self, users: &[&str], by: &str) -> bool {
         let taken: Vec<u64> = self.members.keys().copied().collect();
         let mut slots = group_receipts::free_slots(taken.into_iter());
@@ -183,7 +185,7 @@ impl GroupState {
         true
     }
 
-    /// Makes the only user the owner. The others need not be told of the one who adds them.
+    /// Makes the sole member the owner. The creator is not announced to the users they add.
     pub(crate) fn init_owner(&mut self) {
         for member in self.members.values_mut() {
             member.set_role(GroupRole::Owner);
@@ -201,14 +203,15 @@ impl GroupState {
         }
     }
 
-    /// False if the user is no member.
+    /// Removes a member. Returns false if the user is not a member.
     pub(crate) fn remove(&mut self, user: &str) -> bool {
         let number = self.numbers.remove(user);
         number.is_some_and(|number| self.members.remove(&number).is_some())
     }
 
-    /// Without an owner, the oldest administrator becomes one, or else the oldest member. Users who were only asked come last. A group
-    /// of the app has no owner: only services change it.
+    /// If there is no owner, promotes the longest-serving administrator, or else the
+    /// longest-serving member. Invited users come last. App groups have no owner, because only
+    /// service accounts change them.
     pub(crate) fn ensure_owner(&mut self) {
         let mut members = self.members.values();
         if self.name.starts_with(APP_GROUP_PREFIX)
@@ -223,7 +226,8 @@ impl GroupState {
         }
     }
 
-    /// What the members hear of a change. `None` if they hear nothing: users who were only asked are none of their business.
+    /// Returns the notice that members receive for a change, or `None` if there is nothing to
+    /// announce. Changes to users who are only invited are not disclosed.
     pub(crate) fn notice_since(&self, before: &Self, notice: GroupNotice) -> Option<GroupNotice> {
         let is_announced = |member: &&MemberRow| member.join_state() == JoinState::Done;
         let departed = before.members.iter();

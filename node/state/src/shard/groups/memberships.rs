@@ -1,7 +1,8 @@
 //! The groups that a user belongs to.
 //!
-//! Groups are in other shards, and a group only asks a user to become a member. The user's shard decides. People who are not in the
-//! user's contact list can fill at most half of the user's groups, and each person at most as much as that leaves free.
+//! Groups live in other shards and can only invite a user; the user's shard decides. Users outside
+//! the contact list can fill at most half of the user's group quota, and each inviter can take at
+//! most as much as remains free.
 
 use bytes::Bytes;
 use roost_base::limits::FairShare;
@@ -17,23 +18,24 @@ use crate::shard::recovery::seq_gaps;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// To how many groups a user can belong. The user does not become a member of a further one.
+/// Maximum number of groups that a user can belong to. Beyond this limit, the user does not join.
 const GROUPS_MAX: u32 = 1000;
 
-/// To how many of them strangers can have added the user.
+/// Maximum number of groups to which strangers can add a user.
 const STRANGER_GROUPS_MAX: u32 = GROUPS_MAX / 2;
 
-/// A member, as its group names it.
+/// A member as identified by its group.
 pub(crate) struct Member<'a> {
     pub(crate) user: &'a str,
     pub(crate) number: u64,
     pub(crate) group: &'a str,
-    /// The place of the group's message about this member.
+    /// Message ref of the group message that concerns this member.
     pub(crate) message_ref: Cursor,
 }
 
 impl Member<'_> {
-    /// The user's row for the group. `None` if the user is no member, or is one again under another number.
+    /// Returns the user's membership row, or `None` if the user is not a member or has rejoined
+    /// under another number.
     fn row(&self, ctx: &mut ApplyContext<'_, '_>) -> Result<Option<MembershipRow>, Error> {
         let user: Option<&User> = ctx.txn.hot_ref(&Key::User(ctx.home(), self.user))?;
         if user.is_none_or(|user| user.removed) {
@@ -52,8 +54,8 @@ impl Member<'_> {
     }
 }
 
-/// Makes a user a member of a group, unless there is no such account, or it does not want that.
-/// Returns the membership.
+/// Adds a user to a group and returns the membership, unless the account does not exist or
+/// declines.
 pub(crate) fn join(
     ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
@@ -71,7 +73,8 @@ pub(crate) fn join(
     insert(ctx, member, &user, notice, member.message_ref.seq)
 }
 
-/// Whether a user is a member. A notice brings the group's name.
+/// Returns whether the user is still a member, and updates the group's name from the notice, if
+/// any.
 pub(crate) fn refresh(
     ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
@@ -89,10 +92,10 @@ pub(crate) fn refresh(
     Ok(true)
 }
 
-/// Creates a membership again that a recovery of this shard has lost, and returns it.
+/// Recreates and returns a membership that was lost in a recovery of this shard.
 ///
-/// Returns `None` if this shard's state includes `joined_at`. The membership has then ended, and it
-/// is the group's shard that has lost the removal.
+/// Returns `None` if this shard's state includes `joined_at`. In that case the membership has
+/// ended, and the group's shard has lost the removal.
 pub(crate) fn rejoin(
     ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
@@ -105,7 +108,8 @@ pub(crate) fn rejoin(
     if joined_at.incarnation != user.incarnation || !seq_gaps::is_lost(&user, joined_at) {
         return Ok(None);
     }
-    // The user has accepted the inviter before. Without a notice, the reconciliation sets the name.
+    // The user has already accepted the inviter. If there is no notice, reconciliation sets the
+    // name.
     let notice = GroupNotice {
         name: notice.map(|notice| notice.name.clone()).unwrap_or_default(),
         by: member.user.to_owned(),
@@ -120,7 +124,7 @@ pub(crate) fn rejoin(
     )
 }
 
-/// Ends the membership of a user. False if the user was no member.
+/// Removes a user's membership. Returns false if the user was not a member.
 pub(crate) fn leave(ctx: &mut ApplyContext<'_, '_>, member: &Member<'_>) -> Result<bool, Error> {
     let row = member.row(ctx)?;
     if let Some(row) = &row {
@@ -129,7 +133,8 @@ pub(crate) fn leave(ctx: &mut ApplyContext<'_, '_>, member: &Member<'_>) -> Resu
     Ok(row.is_some())
 }
 
-/// Tells all groups of a user that its account ends. The rows are deleted with the account.
+/// Notifies all of a user's groups that the account is being removed. The rows are deleted with the
+/// account.
 pub(crate) fn leave_all(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
     let responses = load_all(ctx, name)?.into_iter().map(|(group, row)| {
         let response = GroupResponse {
@@ -159,7 +164,7 @@ pub(crate) fn load_all(
     Ok(memberships)
 }
 
-/// Returns a member as the answers to its group name it.
+/// Returns a member as identified in responses to its group.
 pub(crate) fn recipient(name: &str, row: &MembershipRow) -> Recipient {
     Recipient {
         user: name.to_owned(),
@@ -168,7 +173,7 @@ pub(crate) fn recipient(name: &str, row: &MembershipRow) -> Recipient {
     }
 }
 
-/// Stores a new membership and returns it. Returns `None` if the user has no room for it.
+/// Stores and returns a new membership. Returns `None` if the user's group quota is exhausted.
 fn insert(
     ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
@@ -176,7 +181,7 @@ fn insert(
     notice: &GroupNotice,
     read_seq: u64,
 ) -> Result<Option<MembershipRow>, Error> {
-    // Under another number the user was a member of a group that the cluster has lost.
+    // A row with another number is left over from a group that the cluster has lost.
     if let Some(stale) = ctx.txn.row(&member.key(ctx))? {
         remove(ctx, member, &stale)?;
     }
@@ -198,7 +203,8 @@ fn insert(
     Ok(Some(row))
 }
 
-/// Counts one more group for a user, to which `by` has added it. `None` if there is no room.
+/// Charges a group that `by` added the user to against the user's quota. Returns `None` if the
+/// quota is exhausted.
 fn reserve_quota(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -245,7 +251,7 @@ fn reserve_quota(
     }))
 }
 
-/// Deletes a user's row for a group, and all that counts it.
+/// Deletes a user's membership row and releases its quota.
 fn remove(
     ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,

@@ -1,4 +1,4 @@
-//! Groups: membership, the fan-out of messages to members, and their receipts.
+//! Groups: membership, message fan-out to members, and receipts.
 
 pub(crate) mod fan_out;
 pub mod group_receipts;

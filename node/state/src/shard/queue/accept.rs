@@ -1,10 +1,12 @@
-//! Takes messages of a sender device to a recipient.
+//! Accepts messages from one sender device to one recipient.
 //!
-//! A message is accepted at most once: its id is looked up first, and a known id gets its stored answer. Messages are
-//! accepted in order: only the chain's next position is taken. A final answer made here (accepted or rejected) consumes
-//! the position and is stored under the id. A retryable rejection changes nothing of the sender's, except that forgotten
-//! ids and chains are removed. Ids are forgotten by the day, when their sending time is too old to be accepted again.
-//! They are forgotten earlier if the device has sent too many messages since ([`dedup_quota`]).
+//! A message is accepted at most once: its id is looked up first, and a duplicate gets the stored
+//! response. Messages are accepted in order: only the producer's next position is accepted. A final
+//! response (accepted or rejected) consumes the position and is stored under the id. A retryable
+//! rejection leaves the sender's state unchanged, apart from pruning stale dedup entries and
+//! producers. Dedup entries expire a day at a time, once their send time is too old to be accepted
+//! again. They are evicted earlier if the device has sent too many messages since
+//! ([`dedup_quota`]).
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
@@ -32,7 +34,7 @@ use crate::shard::recovery::seq_gaps::DROPPED_SEQ;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Takes messages of one sender device to one recipient, in order.
+/// Accepts messages from one sender device to one recipient, in order.
 pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcome, Error> {
     let (mut responses, mut has_no_account) = (Vec::with_capacity(send.items.len()), false);
     if !UserId::is_valid(&send.from) {
@@ -44,7 +46,8 @@ pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcom
         );
     } else {
         let mut pair = PairRows::load(ctx, send)?;
-        // This precedes every other check, so that none of them can reveal the account.
+        // This must precede all other checks, so that none of them can reveal whether the account
+        // exists.
         if send.is_restricted && !pair.sender.has_accepted {
             pair.store(ctx);
             return Ok(rejected_with(lookup_budget::too_many_lookups(0)));
@@ -75,8 +78,8 @@ pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcom
     })))
 }
 
-/// The rows of one sender device and one recipient, while a command works on them. They are taken out of the batch: until
-/// [`store`](Self::store) no other code may look them up.
+/// The rows of one sender device and one recipient, held for the duration of a command. They are
+/// taken out of the row cache, so no other code may look them up until [`store`](Self::store).
 struct PairRows<'a> {
     id: PairId,
     from: &'a str,
@@ -85,9 +88,9 @@ struct PairRows<'a> {
     sender: Sender,
     usage: DedupUsage,
     slots: (RowIndex<User>, RowIndex<Sender>, RowIndex<DedupUsage>),
-    /// Set once a message to a group is taken.
+    /// Loaded on the first message to a group.
     group_sender: Option<fan_out::GroupSender>,
-    /// The sender's other devices get a copy of each accepted message.
+    /// Whether the sender's other devices get a copy of each accepted message.
     copies: bool,
     changed: bool,
 }
@@ -118,7 +121,8 @@ impl<'a> PairRows<'a> {
         })
     }
 
-    /// Puts the rows back. If all messages got a retryable rejection, at most forgotten or evicted data has been removed.
+    /// Puts the rows back. If every message got a retryable rejection, the only changes are the
+    /// removal of expired or evicted data.
     fn store(self, ctx: &mut ApplyContext<'_, '_>) {
         if self.changed {
             let queue = self.recipient.as_ref();
@@ -137,8 +141,9 @@ impl<'a> PairRows<'a> {
         }
     }
 
-    /// Answers one message. A known id gets its stored answer. Otherwise this checks the order and the sending time, makes room
-    /// for the id, and accepts or rejects the message.
+    /// Handles one message. A duplicate id gets its stored response. Otherwise this validates the
+    /// order and the send time, ensures capacity for the dedup entry, and accepts or rejects the
+    /// message.
     fn handle_item(
         &mut self,
         ctx: &mut ApplyContext<'_, '_>,
@@ -160,8 +165,8 @@ impl<'a> PairRows<'a> {
             let expected = producers::expected_position(&self.sender.producers, item);
             let is_next = item.position == expected.unwrap_or(1);
             if !is_next || !self.recipient_exists_now(&row) {
-                // The client has sent this id again in a new chain, or deliberately uses an old id. The position is
-                // taken, so that the next message of the chain can follow.
+                // The client resent this id under a new producer, or deliberately reused an old id.
+                // Consume the position so that the producer's next message can follow.
                 if is_next {
                     producers::advance(ctx, &mut self.sender.producers, item);
                     self.changed = true;
@@ -179,7 +184,7 @@ impl<'a> PairRows<'a> {
         }
     }
 
-    /// Answers a question for the status of an accepted message. This changes nothing.
+    /// Handles a status query for an accepted message. Read-only.
     fn query_status(
         &self,
         ctx: &ApplyContext<'_, '_>,
@@ -215,14 +220,16 @@ impl<'a> PairRows<'a> {
         dedup::find(ctx.txn, self.id, &self.sender, id, ctx.today())
     }
 
-    /// Whether a message was rejected only because its recipient had no account, and the account exists now.
+    /// Whether a message was rejected only because its recipient had no account, and the account
+    /// now exists.
     fn recipient_exists_now(&self, row: &StoredResponse) -> bool {
         let error = row.error.as_ref();
         let exists = self.recipient.as_ref().is_some_and(|user| !user.removed);
         exists && error.is_some_and(|error| error.code() == Code::NotFound)
     }
 
-    /// Rejects an item that is not at its chain's next position, or whose sending time is too far in the future.
+    /// Rejects an item that is not at its producer's next position, or whose send time is too far
+    /// in the future.
     fn check_order(&self, ctx: &ApplyContext<'_, '_>, item: &SendItem) -> Result<(), Rejection> {
         if failpoints::on(Failpoint::NoOrder) {
             return Ok(());
@@ -255,8 +262,8 @@ impl<'a> PairRows<'a> {
         })
     }
 
-    /// Accepts the message into the queue, or gives the reason why not. The outer error is the store's, the inner one the
-    /// rejection.
+    /// Accepts the message into the queue, or returns the rejection. The outer error is a storage
+    /// error; the inner one is the rejection.
     fn accept(
         &mut self,
         ctx: &mut ApplyContext<'_, '_>,
@@ -304,7 +311,8 @@ impl<'a> PairRows<'a> {
             relates_to: item.relates_to.clone(),
             ..Envelope::default()
         };
-        // The shard of a file's owner stores the file. It must learn where the file was sent, and that its message is deleted.
+        // Files are stored on their owner's shard, which must learn where a file was sent and when
+        // its message is deleted.
         let copies = self.copies || self.from != self.to && media::may_affect_file(&envelope);
         if copies && !outbox::has_capacity_for_copy(ctx, &envelope)? {
             return Ok(Err(retry_later(
@@ -326,7 +334,7 @@ impl<'a> PairRows<'a> {
         Ok(Ok(message_ref))
     }
 
-    /// Adds an entry to the recipient's queue, or gives the reason why there is no room.
+    /// Appends an entry to the recipient's queue, or returns the reason why it does not fit.
     fn append(
         &mut self,
         ctx: &mut ApplyContext<'_, '_>,
@@ -368,7 +376,8 @@ impl<'a> PairRows<'a> {
         Ok(Ok(()))
     }
 
-    /// Takes the position and stores the answer. This replaces an answer that was stored under the part `old_part`.
+    /// Consumes the position and stores the response, replacing any response stored in
+    /// `old_segment`.
     fn consume(
         &mut self,
         ctx: &mut ApplyContext<'_, '_>,
@@ -395,7 +404,7 @@ impl<'a> PairRows<'a> {
         Ok(build_response(item, self.to, status, row))
     }
 
-    /// The stored answer, with the current status.
+    /// Returns the stored response with the current status.
     fn stored_response(
         &self,
         ctx: &ApplyContext<'_, '_>,
@@ -415,7 +424,7 @@ impl<'a> PairRows<'a> {
         message_ref: Cursor,
         expired: bool,
     ) -> Result<Status, Error> {
-        // A watermark may lie beyond an expired entry, but it says nothing about that entry.
+        // A watermark may be past an expired entry, but does not apply to it.
         if expired {
             return Ok(Status::Expired);
         }
@@ -424,7 +433,8 @@ impl<'a> PairRows<'a> {
         }
         let is_current = |user: &&User| user.incarnation == message_ref.incarnation;
         let Some(user) = self.recipient.as_ref().filter(is_current) else {
-            // An account is erased only after all its undelivered entries were marked as expired.
+            // An account is erased only after all its undelivered entries have been marked as
+            // expired.
             return Ok(Status::Delivered);
         };
         if user.is_group {
@@ -443,12 +453,14 @@ impl<'a> PairRows<'a> {
     }
 }
 
-/// The oldest sending time that is still accepted: inside the window, and not older than the remembered ids.
+/// Returns the oldest send time that is still accepted: within the window, and no older than the
+/// retained dedup entries.
 fn oldest_accepted_ms(ctx: &ApplyContext<'_, '_>) -> u64 {
     let window = ctx.client_now().saturating_sub(ctx.limits.dedup_window_ms);
     let retained = match ctx.applied.first_id_day {
         0 => 0,
-        // A sender's clock may be this far ahead, so a message may be dated after its acceptance.
+        // A sender's clock may be this far ahead, so a message may be timestamped after it was
+        // accepted.
         day => u64::from(day) * DAY_MS + CLOCK_AHEAD_MAX_MS,
     };
     window.max(retained)
@@ -472,7 +484,7 @@ fn build_response(item: &SendItem, to: &str, status: Status, row: StoredResponse
     }
 }
 
-/// The answer for a rejection that is not remembered.
+/// Builds the response for a rejection that is not stored.
 fn reject(item: &SendItem, to: &str, error: Rejection) -> SendResponse {
     let row = StoredResponse {
         error: Some(error),

@@ -1,8 +1,9 @@
-//! The queue of a user: acknowledgements, and the deletion of entries that no device needs.
+//! Acks on a user's queue, and deletion of the entries that no device needs.
 //!
-//! An entry is needed until every device has acknowledged it. Then `User.done_seq` moves past the entry at once, and
-//! reads no longer return it. Its row is deleted in bounded steps: the first step belongs to the same command, the
-//! others are `Trim` commands. A `Trim` row stands until all rows are deleted.
+//! An entry is needed until every device has acked it. `User.done_seq` then moves past it
+//! immediately, and reads no longer return it. Rows are deleted in bounded steps: the first within
+//! the same command, the rest by `Trim` commands. A `Trim` row exists until all of them are
+//! deleted.
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
@@ -17,14 +18,14 @@ use crate::shard::engine::rejection::rejected;
 use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 
-/// How many entries one ack moves a cursor over, at most.
+/// Maximum number of entries by which one ack advances a cursor.
 const ACK_STEP_ENTRIES_MAX: u64 = 4096;
 
-/// How many entries at or below `done_seq` one command deletes.
+/// Maximum number of entries at or below `done_seq` that one command deletes.
 const TRIM_STEP_ENTRIES_MAX: usize = 4096;
 
-/// Moves a device's cursor, tells the senders which entries are delivered, and deletes entries that every device has
-/// acknowledged.
+/// Advances a device's cursor, sends delivery receipts, and deletes entries that every device has
+/// acked.
 pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, Error> {
     let Some((mut user, index)) = ctx.device(&ack.user, ack.device)? else {
         return Ok(rejected(Code::Unauthenticated, "no such device"));
@@ -37,10 +38,11 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
             "the cursor does not belong to this queue",
         ));
     }
-    // Entries at or below `done_seq` are gone (for example expired), so every cursor counts as at least there.
+    // Entries at or below `done_seq` are gone (expired, for example), so every cursor is
+    // effectively at least there.
     let start = user.devices[index].cursor_seq.max(user.done_seq);
     let max_rank = seq_gaps::rank(&user, start).saturating_add(ACK_STEP_ENTRIES_MAX);
-    // A cursor of another history acknowledges nothing.
+    // A cursor from a different history acks nothing.
     let is_foreign = seq_gaps::is_foreign(&user.lost, user.next_seq - 1, requested.seq);
     let requested_seq = if is_foreign { 0 } else { requested.seq };
     let seq = requested_seq.min(seq_gaps::seq_at_rank(&user, max_rank));
@@ -51,7 +53,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
             return Ok(outbox::overloaded());
         }
         push_pending::reset(ctx, &mut user.devices[index]);
-        // Copies of the slowest device were deleted when the others acknowledged them.
+        // Copies of the slowest device's messages were deleted when the other devices acked them.
         let slowest = user.devices.iter().map(|device| device.cursor_seq).min();
         if slowest != Some(user.devices[index].cursor_seq) {
             remove_copies(ctx, &ack.user, &mut user, start + 1)?;
@@ -70,8 +72,8 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
     })))
 }
 
-/// Moves `done_seq` to the slowest device's cursor, deletes a first step of entries, and tells the senders. The caller
-/// stores `user`.
+/// Advances `done_seq` to the slowest device's cursor, deletes the first batch of entries, and
+/// notifies the senders. The caller stores `user`.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -82,8 +84,9 @@ pub(crate) fn settle(
     Ok(())
 }
 
-/// Deletes a bounded number of entries from `first` on that only one device has not acknowledged, because it has sent these
-/// messages itself. Such a device may acknowledge them much later, or never. The caller stores `user`.
+/// Deletes a bounded number of entries, starting at `first`, that only one device has not acked
+/// because it sent those messages itself. Such a device may ack them much later, or never. The
+/// caller stores `user`.
 pub(crate) fn remove_copies(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -108,9 +111,9 @@ pub(crate) fn remove_copies(
     entries::remove(ctx, name, user, &removed)
 }
 
-/// Deletes a bounded number of entries at or below `done_seq`. An entry that no device has acknowledged, because the
-/// account was removed, is reported to its sender as expired. False if the outbox has no room for the
-/// receipts. The caller stores `user`.
+/// Deletes a bounded number of entries at or below `done_seq`. Entries that were never acked
+/// because the account was removed are reported to their senders as expired. Returns false if the
+/// receipts do not fit in the outbox. The caller stores `user`.
 pub(crate) fn trim_entries(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -132,15 +135,17 @@ pub(crate) fn trim_entries(
     Ok(true)
 }
 
-/// Whether all entries at or below `done_seq` are deleted, and all senders are told.
+/// Whether all entries at or below `done_seq` are deleted and all senders have been notified.
 pub(crate) fn is_settled(user: &User) -> bool {
     user.trimmed_seq == user.done_seq && user.reported_seq == user.delivered_seq
 }
 
-/// As [`settle`], but writes no `Trim` row. False, with nothing written, if the outbox has no room for the receipts.
-/// Entries are deleted before the senders are told, so that each entry is read only once.
+/// Like [`settle`], but does not write a `Trim` row. Returns false and writes nothing if the
+/// receipts do not fit in the outbox. Entries are deleted before the senders are notified, so that
+/// each is read only once.
 fn try_settle(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> Result<bool, Error> {
-    // Without devices `done_seq` does not move: entries wait until a device is added, or expire.
+    // Without devices, `done_seq` does not advance: entries are retained until a device is added or
+    // they expire.
     let cursors = user.devices.iter().map(|device| device.cursor_seq);
     let done_seq = if failpoints::on(Failpoint::DeletedEarly) {
         cursors.max()
@@ -157,7 +162,7 @@ fn try_settle(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> Re
     Ok(delivery_receipts::report_delivered(ctx, name, user)? || user.trimmed_seq > before)
 }
 
-/// Writes a `Trim` row if work is left. The caller stores `user`.
+/// Writes a `Trim` row if work remains. The caller stores `user`.
 fn schedule_trim_if_needed(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
     if !is_settled(user) {
         cleanup_schedule::schedule_trim(ctx, name, user);

@@ -1,20 +1,22 @@
-//! Work on a user's rows that is left for later commands. An `Expiry` row says when to look for expired entries, and a
-//! `Trim` row says that rows are left to delete. The leader reads both kinds and proposes the commands.
+//! Schedules cleanup of a user's rows by later commands. An `Expiry` row records when to scan for
+//! expired entries, and a `Trim` row records that rows remain to be deleted. The leader reads both
+//! and proposes the commands.
 //!
-//! A user has one `Expiry` row, however long the queue is. It is due at the earliest time that an entry may expire,
-//! rounded up. The rounding grows with the queue, so that messages with a short time to live do not cause a long queue
-//! to be read again and again.
+//! A user has a single `Expiry` row, regardless of queue length. It is due at the earliest time
+//! that an entry may expire, rounded up. The rounding grows with the queue, so that messages with a
+//! short time to live do not cause a long queue to be rescanned constantly.
 
 use roost_proto::storage::User;
 
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::keys::Key;
 
-/// Expiry times are rounded up to a multiple of this value. For every 1,000 entries in the queue the value is added
-/// once more.
+/// Granularity to which expiry times are rounded up. It grows by the same amount for every 1,000
+/// entries in the queue.
 const EXPIRY_ROUNDING_MS: u64 = 1000;
 
-/// Makes the user's `Expiry` row due when this entry expires, unless it is due earlier. The caller stores `user`.
+/// Schedules the user's `Expiry` row for `expires_ms`, unless it is already due earlier. The caller
+/// stores `user`.
 pub(crate) fn schedule_expiry(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -28,7 +30,7 @@ pub(crate) fn schedule_expiry(
     }
 }
 
-/// Deletes the user's `Expiry` row and ends the pass over the queue. The caller stores `user`.
+/// Deletes the user's `Expiry` row and resets the pass over the queue. The caller stores `user`.
 pub(crate) fn clear_expiry(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
     set_expiry(ctx, name, user, 0);
     user.expiry_seq = 0;

@@ -1,13 +1,15 @@
-//! The ids that one sender device has used for one recipient. Each is stored with its answer and its part: ids of one
-//! part are forgotten together, see [`dedup_quota`].
+//! Dedup entries: the ids that one sender device has used for one recipient. Each is stored with
+//! its response and its segment. The ids in a segment are evicted together; see [`dedup_quota`].
 //!
-//! The first few ids stand in the pair's own row, because most pairs never have more. Every other id has its own row.
-//! An id is stored once, under the part that was the newest when the message was answered or expired.
+//! The first few ids are stored inline in the pair's row, because most pairs never have more. Every
+//! other id has its own row. An id is stored once, in the segment that was newest when the message
+//! got its response or expired.
 //!
-//! An id takes one row of about 110 bytes before compression (with a UUID: 91 bytes of key, 19 bytes of value). The row is
-//! kept for the window and up to one day more. Rows of one device are adjacent, so compression removes most of the key. The
-//! first two ids of a pair take about 60 bytes each in the pair's row instead, and a chain takes about 25 bytes. The pair's
-//! row itself has 49 bytes of key, and 4 bytes for each part with rows of ids.
+//! An id takes one row of about 110 bytes before compression (for a UUID, a 91-byte key and a
+//! 19-byte value). The row is retained for the window plus up to one day. A device's rows are
+//! adjacent, so compression removes most of the key. The first two ids of a pair instead take about
+//! 60 bytes each in the pair's row, and a producer takes about 25 bytes. The pair's row itself has
+//! a 49-byte key, plus 4 bytes for each segment that has id rows.
 
 use roost_base::auth::ClusterSecret;
 use roost_base::types::{DeviceId, UserHash};
@@ -21,7 +23,8 @@ use crate::shard::engine::txn::Txn;
 use crate::storage::Error;
 use crate::storage::keys::{DedupKey, Home, Key};
 
-/// How many ids stand in the pair's row. This is small because the row is written with every message.
+/// Maximum number of ids stored inline in the pair's row. Kept small because the row is rewritten
+/// for every message.
 const INLINE_IDS_MAX: usize = 2;
 
 /// A sender device and a recipient.
@@ -41,17 +44,17 @@ impl PairId {
         }
     }
 
-    /// The key of the pair's own row.
+    /// Returns the key of the pair's row.
     pub(crate) fn key(self, home: Home) -> Key<'static> {
         Key::Sender(home, self.recipient, self.sender, self.device)
     }
 
-    /// The key of the row that counts the ids of the sender device.
+    /// Returns the key of the sender device's dedup usage row.
     pub(crate) fn usage_key(self, home: Home) -> Key<'static> {
         Key::DedupUsage(home, self.sender, self.device)
     }
 
-    /// The key of an id's own row.
+    /// Returns the key of an id's own row.
     pub(crate) fn id_key(self, home: Home, segment: u64, id: &str) -> Key<'_> {
         let (day, segment) = dedup_quota::split(segment);
         let sent = DedupKey {
@@ -66,8 +69,8 @@ impl PairId {
     }
 }
 
-/// Finds the stored answer of an id, and its part. Parts of the day `likely` are searched first. `row` is the pair's
-/// row, without forgotten parts.
+/// Finds the stored response and the segment of an id. The segments of `likely_day` are searched
+/// first. `row` is the pair's row, with evicted segments already pruned.
 pub(crate) fn find(
     txn: &Txn<'_>,
     pair: PairId,
@@ -92,8 +95,8 @@ pub(crate) fn find(
     Ok(None)
 }
 
-/// Stores the answer of an id under `part`, which is the newest part. This replaces what was stored under the part
-/// `before`. The caller stores `row`.
+/// Stores the response for an id in `segment`, which must be the newest, replacing any entry in
+/// `old_segment`. The caller stores `row`.
 pub(crate) fn insert(
     ctx: &mut ApplyContext<'_, '_>,
     pair: PairId,
@@ -126,8 +129,8 @@ pub(crate) fn insert(
     }
 }
 
-/// Stores *expired* as the answer of an entry's id, for a whole window from now. So a sender that was offline, and
-/// whose receipt was deleted for lack of room, can still ask for the status.
+/// Stores *expired* as the response for an entry's id, for a full window from now. A sender that
+/// was offline, and whose receipt was dropped for lack of space, can then still query the status.
 pub(crate) fn mark_expired(
     ctx: &mut ApplyContext<'_, '_>,
     recipient: &str,
@@ -145,7 +148,7 @@ pub(crate) fn mark_expired(
     let mut row: Sender = ctx.txn.hot(&key)?.unwrap_or_default();
     prune_before(&mut row, dedup_quota::first_retained(ctx, &usage));
     let existing = find(ctx.txn, pair, &row, &entry.id, day(entry.accepted_ms))?;
-    // The id was forgotten before its entry expired, and was then used for another message.
+    // The id was evicted before its entry expired, and then reused for another message.
     let is_other_message =
         |response: &StoredResponse| response.message_ref != message_ref && !is_too_old(response);
     if existing
@@ -168,7 +171,8 @@ pub(crate) fn mark_expired(
     Ok(())
 }
 
-/// Removes parts and ids before this part from the pair's row. False if there was nothing to remove.
+/// Removes all segments and ids before `segment` from the pair's row. Returns false if there were
+/// none.
 pub(crate) fn prune_before(row: &mut Sender, segment: u64) -> bool {
     let before = (row.segments.len(), row.inline_ids.len());
     row.segments.retain(|existing| *existing >= segment);
@@ -176,7 +180,8 @@ pub(crate) fn prune_before(row: &mut Sender, segment: u64) -> bool {
     before != (row.segments.len(), row.inline_ids.len())
 }
 
-/// Whether the stored answer is only an `ID_TOO_OLD`, given to a retry after the id had been forgotten.
+/// Whether the stored response is just an `ID_TOO_OLD` for a retry that arrived after the id was
+/// evicted.
 fn is_too_old(response: &StoredResponse) -> bool {
     let error = response.error.as_ref();
     error.is_some_and(|error| error.code() == Code::IdTooOld)

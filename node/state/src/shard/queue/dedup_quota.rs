@@ -1,9 +1,11 @@
-//! Counts the remembered ids of each sender device, in parts. The ids of a part are forgotten together.
+//! Tracks the dedup usage of each sender device in segments. The ids in a segment are evicted
+//! together.
 //!
-//! A part has ids of one day, and at most an eighth of `limits.sender_ids_max`. When a device reaches
-//! `limits.sender_ids_max`, its oldest part is forgotten. From then on its messages with a sending time up to the
-//! newest in that part are rejected as `ID_TOO_OLD`, as after the window. So a device that sends many messages is not
-//! stopped, and no message is accepted twice.
+//! A segment holds ids from a single day, and at most an eighth of `limits.sender_ids_max`. When a
+//! device reaches `limits.sender_ids_max`, its oldest segment is evicted. From then on, its
+//! messages with a send time up to the newest in that segment are rejected with `ID_TOO_OLD`, as if
+//! they were outside the window. A high-volume device is therefore never blocked, and no message is
+//! accepted twice.
 
 use roost_base::types::{DeviceId, UserHash};
 use roost_proto::storage::{DedupSegment, DedupUsage};
@@ -11,18 +13,18 @@ use roost_proto::storage::{DedupSegment, DedupUsage};
 use crate::shard::engine::apply_context::{ApplyContext, CLOCK_AHEAD_MAX_MS, DAY_MS};
 use crate::storage::keys;
 
-/// How many parts a device's ids fill if all are of one day.
+/// Number of segments that a device's quota fills if all ids are from the same day.
 const SEGMENTS_PER_QUOTA: u64 = 8;
 
-/// How many part numbers a day has.
+/// Number of segment numbers per day.
 const SEGMENTS_PER_DAY: u64 = 256;
 
-/// The first part number of a day.
+/// Returns the first segment number of a day.
 pub(crate) fn first_segment(day: u32) -> u64 {
     u64::from(day) * SEGMENTS_PER_DAY
 }
 
-/// The day of a part, and the part's number within that day.
+/// Splits a segment number into its day and its index within that day.
 pub(crate) fn split(segment: u64) -> (u32, u8) {
     (
         (segment / SEGMENTS_PER_DAY) as u32,
@@ -30,13 +32,14 @@ pub(crate) fn split(segment: u64) -> (u32, u8) {
     )
 }
 
-/// How many ids of a device are remembered.
+/// Returns the number of dedup entries of a device.
 pub(crate) fn id_count(usage: &DedupUsage) -> u64 {
     usage.segments.iter().map(|segment| segment.ids).sum()
 }
 
-/// Forgets the oldest ids of a device that is at its bound, so that there is room for one more. False if the oldest part may
-/// not be forgotten yet, because some of its messages have a sending time in the future.
+/// Evicts the oldest ids of a device that is at its limit, to free capacity for one more. Returns
+/// false if the oldest segment cannot be evicted yet because some of its messages have a send time
+/// in the future.
 pub(crate) fn evict_oldest(
     ctx: &mut ApplyContext<'_, '_>,
     sender: UserHash,
@@ -53,7 +56,8 @@ pub(crate) fn evict_oldest(
         ctx.txn.delete_range(rows);
         usage.segments.remove(0);
         if usage.segments.is_empty() {
-            // A part number is not used again, because ids in the pairs' own rows still name it.
+            // Segment numbers are never reused, because inline ids in the pairs' rows still refer
+            // to them.
             usage.segments.push(DedupSegment {
                 segment: oldest.segment + 1,
                 ..DedupSegment::default()
@@ -64,8 +68,8 @@ pub(crate) fn evict_oldest(
     true
 }
 
-/// Counts an id with the sending time `made_ms` in the newest part, and no longer in the part `before`. Returns the
-/// newest part.
+/// Counts an id sent at `sent_at_ms` in the newest segment, and removes it from the count of
+/// `old_segment`. Returns the newest segment.
 pub(crate) fn record_id(
     ctx: &ApplyContext<'_, '_>,
     usage: &mut DedupUsage,
@@ -99,27 +103,28 @@ pub(crate) fn record_id(
     newest.segment
 }
 
-/// The first part that is remembered.
+/// Returns the oldest retained segment.
 pub(crate) fn first_retained(ctx: &ApplyContext<'_, '_>, usage: &DedupUsage) -> u64 {
     let by_age = first_segment(ctx.applied.first_id_day);
     usage.segments.first().map_or(by_age, |first| first.segment)
 }
 
-/// Removes parts that are forgotten because of their age. False if there was nothing to remove.
+/// Removes expired segments. Returns false if there was nothing to remove.
 pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, usage: &mut DedupUsage) -> bool {
     let first_day = ctx.applied.first_id_day;
     let before = (usage.segments.len(), usage.evicted_ms);
     usage
         .segments
         .retain(|segment| segment.segment >= first_segment(first_day));
-    // Messages sent by then are now too old from any device, so this bound is no longer needed.
+    // Messages this old are now rejected from any device, so the cutoff is no longer needed.
     if usage.evicted_ms < u64::from(first_day) * DAY_MS + CLOCK_AHEAD_MAX_MS {
         usage.evicted_ms = 0;
     }
     before != (usage.segments.len(), usage.evicted_ms)
 }
 
-/// The latest sending time in a part, or a bound for it: for a part of an earlier day it follows from the day.
+/// Returns the latest send time in a segment. For a segment of an earlier day, this is an upper
+/// limit derived from the day.
 fn newest_ms(segment: &DedupSegment) -> u64 {
     let (day, _) = split(segment.segment);
     match segment.newest_ms {

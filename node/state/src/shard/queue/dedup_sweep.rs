@@ -1,5 +1,5 @@
-//! Deletes what is only kept for a while: ids of days that have left the window, and the rows of senders that have sent
-//! nothing for as long.
+//! Deletes expired dedup state: the ids of days that have left the window, and the rows of senders
+//! that have been inactive for that long.
 
 use bytes::Bytes;
 use roost_base::types::{DeviceId, UserHash};
@@ -11,10 +11,10 @@ use crate::shard::engine::rejection::done;
 use crate::storage::keys::{self, Home, Key};
 use crate::storage::{Column, Error, value};
 
-/// How many sender rows one sweep command looks at.
+/// Maximum number of sender rows that one sweep command scans.
 const STEP_ROWS_MAX: usize = 4096;
 
-/// Continues the sweep. It looks at the `Sender` rows first, then at the `DedupUsage` rows.
+/// Continues the sweep, which scans the `Sender` rows and then the `DedupUsage` rows.
 pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
     let home = ctx.home();
     if ctx.applied.swept_day < ctx.applied.first_id_day {
@@ -34,8 +34,8 @@ pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
     Ok(done(ctx.applied.sweep.is_some()))
 }
 
-/// Deletes empty rows of one kind, in one bounded step after `from`. Returns where the next step starts, or `None` at
-/// the end.
+/// Deletes empty rows of one type in a bounded step after `from`. Returns the position for the next
+/// step, or `None` when done.
 fn delete_empty(
     ctx: &mut ApplyContext<'_, '_>,
     from: &SweepPosition,
@@ -47,7 +47,8 @@ fn delete_empty(
         keys::senders(home)
     };
     if let Some(last) = key_at(home, from) {
-        // No key is a prefix of another of its kind, so this is the smallest key after the last one.
+        // No key is a prefix of another of the same type, so this is the smallest key after the
+        // last one.
         range.start = [&last.bytes()[..], &[0]].concat().into();
     }
     let rows = ctx.txn.scan(range).take(STEP_ROWS_MAX);
@@ -83,7 +84,7 @@ fn delete_empty(
     Ok(last.filter(|_| is_full))
 }
 
-/// The key of the last row that a sweep has looked at. `None` at the start of a kind.
+/// Returns the key of the last row that the sweep scanned, or `None` at the start of a row type.
 fn key_at(home: Home, position: &SweepPosition) -> Option<Key<'static>> {
     let hash = |bytes: &[u8]| bytes.try_into().ok().map(UserHash);
     let (sender, device) = (hash(&position.sender)?, DeviceId(position.device));

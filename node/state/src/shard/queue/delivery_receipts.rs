@@ -1,14 +1,15 @@
-//! Which entries are delivered, and the receipts that tell the senders: *delivered* when the first device has
-//! acknowledged an entry, *expired* when an entry is deleted without any acknowledgement.
+//! Tracks which entries are delivered, and sends receipts to their senders: *delivered* when the
+//! first device acks an entry, and *expired* when an entry is deleted without any ack.
 //!
-//! A new device starts at the delivered mark (`User.delivered_seq`), so every device acknowledges a
-//! range that begins at or below the mark, and one number describes what is delivered. An entry that
-//! is deleted without acknowledgement is reported as expired before the mark passes it, so a
-//! watermark never claims that it was delivered.
+//! A new device starts at the delivered mark (`User.delivered_seq`). Every device therefore acks a
+//! range that begins at or below the mark, and a single number describes what is delivered. An
+//! entry deleted without an ack is reported as expired before the mark passes it, so a watermark
+//! never claims that it was delivered.
 //!
-//! For messages to a group, the group gets a receipt that names exactly those that are delivered
-//! ([`group_ticks`](crate::shard::groups::group_receipts)), and none for expired ones. When an account ends, nobody waits for it any more, so the group
-//! is told of those, too.
+//! For group messages, the group gets a receipt that lists exactly the delivered ones
+//! ([`group_receipts`](crate::shard::groups::group_receipts)), and none for expired ones. When an
+//! account is removed, its undelivered messages are reported as well, so that the group stops
+//! waiting for it.
 //!
 //! Entries without a sender ([`entries::has_sender`]) get no receipts.
 
@@ -25,16 +26,16 @@ use crate::shard::engine::outbox;
 use crate::shard::engine::outbox::OutgoingReceipt;
 use crate::storage::Error;
 
-/// How many entries are read at a time to tell their senders.
+/// Maximum number of entries read per step to notify their senders.
 const REPORT_STEP_ENTRIES_MAX: usize = 4096;
 
-/// Whether some device has acknowledged an entry. Only valid for entries that still exist.
+/// Whether any device has acked an entry. Valid only for entries that still exist.
 pub(crate) fn is_delivered(user: &User, seq: u64) -> bool {
     seq <= user.delivered_seq
 }
 
-/// Moves the mark over the newest entry, which has no sender, if nothing before it is undelivered.
-/// New devices then start after it, and it may be evicted from a full queue.
+/// Advances the mark past the newest entry, which has no sender, if everything before it is
+/// delivered. New devices then start after it, and it may be evicted from a full queue.
 pub(crate) fn skip_newest(user: &mut User, seq: u64) {
     if user.delivered_seq == seq - 1 {
         if user.reported_seq == user.delivered_seq {
@@ -44,8 +45,8 @@ pub(crate) fn skip_newest(user: &mut User, seq: u64) {
     }
 }
 
-/// Moves the mark over deleted entries, and sends *delivered* receipts up to it in a bounded step.
-/// Returns false if the outbox has no room. The caller stores `user`.
+/// Advances the mark past deleted entries, and sends *delivered* receipts up to it in a bounded
+/// step. Returns false if the outbox is full. The caller stores `user`.
 pub(crate) fn report_delivered(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -68,9 +69,10 @@ pub(crate) fn report_delivered(
     Ok(true)
 }
 
-/// Tells the senders of entries that are about to be deleted, in ascending order. Entries that no device has
-/// acknowledged are reported as *expired*, and their ids are marked so. The others are reported as *delivered* if that
-/// was not done before. False, with nothing written, if the outbox has no room.
+/// Notifies the senders of entries that are about to be deleted, given in ascending order. Entries
+/// that no device has acked are reported as *expired*, and their dedup entries are marked
+/// accordingly. The others are reported as *delivered* unless they already were. Returns false and
+/// writes nothing if the outbox is full.
 pub(crate) fn report_removed(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -85,7 +87,7 @@ pub(crate) fn report_removed(
     let unreported = removed
         .iter()
         .filter(|e| e.seq > user.reported_seq && is_delivered(user, e.seq));
-    // An *expired* receipt must come before a watermark that covers the same entries.
+    // An *expired* receipt must precede any watermark that covers the same entries.
     let mut receipts = expired_receipts(name, user, undelivered());
     receipts.extend(watermarks(name, user, unreported));
     if user.removed {
@@ -100,8 +102,8 @@ pub(crate) fn report_removed(
     Ok(true)
 }
 
-/// For entries that are delivered, as all before them: a *delivered* watermark for each sender, at its last entry, and the receipts
-/// for groups.
+/// Builds the receipts for entries that are delivered along with all earlier ones: a *delivered*
+/// watermark at each sender's last entry, plus the group receipts.
 fn watermarks<'k>(
     name: &str,
     user: &User,
@@ -116,7 +118,8 @@ fn watermarks<'k>(
     receipts.chain(group_receipts_for(entries, false)).collect()
 }
 
-/// For each group, which of these messages a member has, or will never have.
+/// Builds a receipt for each group, listing the messages that the member has received or will never
+/// receive.
 fn group_receipts_for<'k>(
     entries: impl Iterator<Item = &'k EntryHeader>,
     are_dropped: bool,
@@ -156,7 +159,7 @@ fn is_direct_message(entry: &EntryHeader) -> bool {
     entry.has_sender && entry.in_group.is_none()
 }
 
-/// Returns an *expired* receipt for each sender that names exactly these entries.
+/// Builds an *expired* receipt for each sender, listing exactly these entries.
 fn expired_receipts<'k>(
     name: &str,
     user: &User,
@@ -176,7 +179,7 @@ fn expired_receipts<'k>(
     receipts.collect()
 }
 
-/// Adds a seq that is higher than all others.
+/// Appends a seq, which must be higher than all others.
 pub(crate) fn push_seq(ranges: &mut Vec<Range>, seq: u64) {
     match ranges.last_mut() {
         Some(range) if range.last + 1 == seq => range.last = seq,

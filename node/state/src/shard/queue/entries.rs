@@ -1,6 +1,7 @@
-//! The entries of a user's queue, and all that is counted about them: sums, and each sender's share of the queue.
+//! The entries of a user's queue and their accounting: totals, and each sender's share of the
+//! queue.
 //!
-//! In each incarnation of the queue, seqs start at 1 and have no gaps.
+//! Within each incarnation of the queue, seqs start at 1 and have no gaps.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ pub(crate) struct EntryHeader {
     pub(crate) from: String,
     /// See [`has_sender`].
     pub(crate) has_sender: bool,
-    /// Set for a message to a group: the group gets the receipts.
+    /// Set for a group message, whose receipts go to the group.
     pub(crate) in_group: Option<GroupRef>,
     pub(crate) device: u32,
     pub(crate) id: String,
@@ -31,39 +32,39 @@ pub(crate) struct EntryHeader {
     pub(crate) bytes: u64,
     pub(crate) accepted_ms: u64,
     pub(crate) expires_ms: u64,
-    /// The user in whose share of the queue the entry counts, if any.
+    /// The user whose queue share the entry is charged to, if any.
     holder: Option<UserHash>,
     index_refs: Option<message_index::IndexRefs>,
 }
 
-/// Where a message is in its group, and who has it.
+/// Identifies a message within its group, and the member that received it.
 #[derive(Debug)]
 pub(crate) struct GroupRef {
     pub(crate) group: String,
     pub(crate) message_ref: Cursor,
-    /// The number of the queue's owner among the members.
+    /// Member number of the queue's owner.
     pub(crate) member: u64,
 }
 
-/// The bytes that an entry counts for in its queue. Only fields that no version will change are counted, so that the
-/// same number is added and later subtracted.
+/// Returns the size that an entry is charged in its queue. Only fields that no version will change
+/// are counted, so that the same amount is added and later subtracted.
 pub(crate) fn entry_bytes(envelope: &Envelope) -> u64 {
     (envelope.body.len() + envelope.id.len() + envelope.from.len()) as u64
 }
 
-/// Returns the user in whose share of the queue an entry counts, if any.
+/// Returns the user whose queue share an entry is charged to, if any.
 pub(crate) fn holder(entry: &Entry) -> Option<UserHash> {
     entry.holder[..].try_into().ok().map(UserHash)
 }
 
-/// Whether an entry has a sender that gets receipts for it. Notices have none, and for a copy of a message the receipts
-/// come from the message's recipient.
+/// Whether an entry has a sender that gets receipts for it. Notices have no sender, and for a copy
+/// the receipts come from the original message's recipient.
 pub(crate) fn has_sender(envelope: &Envelope) -> bool {
     !envelope.from.is_empty() && envelope.to.is_empty()
 }
 
-/// Adds an entry and returns its seq. It counts in the share of `holder`, the user who has caused
-/// it. The caller has made room for it, and stores `user`.
+/// Appends an entry and returns its seq. It is charged to the share of `holder`, the user who
+/// caused it. The caller must have ensured capacity, and stores `user`.
 pub(crate) fn append(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -104,7 +105,7 @@ pub(crate) fn append(
     Ok(seq)
 }
 
-/// The existing entries from `first` to `last`, at most `max`.
+/// Returns up to `max` existing entries from `first` to `last`.
 pub(crate) fn headers(
     ctx: &ApplyContext<'_, '_>,
     name: &str,
@@ -141,8 +142,8 @@ pub(crate) fn headers(
     headers.collect()
 }
 
-/// Removes the body of an entry, if it exists. With an author, only if that user has sent it to the queue's owner alone. The caller
-/// stores `user`.
+/// Removes the body of an entry, if it exists. If `author` is set, the entry must be a direct
+/// message from that user. The caller stores `user`.
 pub(crate) fn redact_body(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -170,7 +171,7 @@ pub(crate) fn redact_body(
         let key = Key::QueueShare(ctx.home(), name, holder);
         ctx.txn.put_hot(&key, share);
     }
-    // The store expects a deletion between two values of an entry.
+    // The store requires a delete between two puts of an entry.
     ctx.txn.delete_row(&key);
     ctx.txn.put_row(&key, &entry);
     Ok(())
@@ -200,7 +201,7 @@ pub(crate) fn remove(
     release_shares(ctx, name, removed)
 }
 
-/// The part of a queue that the counted entries of a holder take.
+/// Returns the part of a queue that is charged to a holder.
 pub(crate) fn load_share(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -210,7 +211,7 @@ pub(crate) fn load_share(
     Ok(ctx.txn.hot(&key)?.unwrap_or_default())
 }
 
-/// Removes deleted entries from their senders' shares.
+/// Subtracts deleted entries from their senders' shares.
 fn release_shares(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,

@@ -1,11 +1,14 @@
-//! Room in a queue: how much of it a sender may hold, and which entries are evicted for a new one.
+//! Queue capacity: how much of a queue a sender may hold, and which entries are evicted for a new
+//! one.
 //!
-//! All messages and notices that one user causes hold at most as much of a queue as is still free ([`Bound`]). They are
-//! counted only when more than an eighth of the queue is taken, so most messages need only one comparison.
+//! The messages and notices caused by one user may hold at most as much of a queue as remains free
+//! ([`FairShare`]). Shares are tracked only when more than an eighth of the queue is in use, so
+//! most messages need just one comparison.
 //!
-//! Entries that some device has acknowledged are kept for the other devices until their room is needed. Then the oldest
-//! of them are evicted. Their senders have been told that they are delivered, or are told now. The other devices find a
-//! skipped range. So a queue is full only if no device has acknowledged any of its entries.
+//! Entries that any device has acked are retained for the other devices until their space is
+//! needed, and are then evicted oldest first. Their senders get a *delivered* receipt if they have
+//! not already, and the other devices see a skipped range. A queue is therefore full only if none
+//! of its entries has been acked.
 
 use roost_base::limits::FairShare;
 use roost_base::types::UserHash;
@@ -16,25 +19,27 @@ use super::{delivery_receipts, entries};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 
-/// How many entries are evicted for one message. If it needs more room, it is rejected for now, and the retry evicts
-/// more.
+/// Maximum number of entries evicted for one message. If it needs more space, it gets a retryable
+/// rejection, and the retry evicts more.
 const EVICT_STEP_ENTRIES_MAX: usize = 4096;
 
-/// How many entries are evicted at once, at most; fewer from a queue with a small bound.
+/// Maximum number of entries evicted at a time. Queues with a small limit use fewer.
 const EVICT_PAGE_ENTRIES_MAX: u64 = 64;
 
-/// Whether a queue takes one more entry.
+/// Whether a queue can accept another entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Capacity {
-    /// Yes. If more than an eighth of the queue is taken, the entry is `counted` in its sender's share.
+    /// The entry fits. If more than an eighth of the queue is in use, it is `counted` toward its
+    /// sender's share.
     Available { counted: bool },
-    /// Not yet, but a retry may succeed: entries wait for their deletion, or the outbox is full.
+    /// The entry does not fit yet, but a retry may succeed: entries are pending deletion, or the
+    /// outbox is full.
     RetryLater,
-    /// No, for this reason.
+    /// The entry does not fit, for the given reason.
     Exhausted(Code),
 }
 
-/// Makes room for one more entry of a sender, if there can be any. The caller stores `user`.
+/// Frees capacity for another entry from a sender, if possible. The caller stores `user`.
 pub(crate) fn ensure_capacity(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -59,26 +64,27 @@ pub(crate) fn ensure_capacity(
     Ok(Capacity::Available { counted: true })
 }
 
-/// Whether the queue is so empty that one more entry need not count in its holder's share.
+/// Whether the queue is empty enough that another entry need not be charged to its holder's share.
 pub(crate) fn is_uncontended(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
     let (entries, total_bytes) = queue_limits(ctx, user);
     entries.is_uncontended(1) && total_bytes.is_uncontended(bytes)
 }
 
-/// Whether there is room for one more entry without removing others.
+/// Whether another entry fits without evicting others.
 pub(crate) fn has_capacity(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
     let (entries, total_bytes) = queue_limits(ctx, user);
     entries.has_capacity(1) && total_bytes.has_capacity(bytes)
 }
 
-/// Whether there is room for a notice that another user has caused. All of them leave half of the queue free: strangers can cause any
-/// number, and nobody answers for them.
+/// Whether a notice caused by another user fits. Such notices must leave half of the queue free,
+/// because strangers can cause any number of them and no one is accountable for them.
 pub(crate) fn is_half_free(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
     let (entries, total_bytes) = queue_limits(ctx, user);
     entries.allows(user.entries, 1) && total_bytes.allows(user.bytes, bytes)
 }
 
-/// Whether a message that nobody sends again still finds room while entries wait for their deletion: up to twice the bounds.
+/// Whether a message that will not be resent still fits while entries are pending deletion. It may
+/// fill the queue to twice its limits.
 pub(crate) fn may_overfill(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
     let doubled = |limit: FairShare| FairShare {
         max: limit.max.saturating_mul(2),
@@ -100,7 +106,7 @@ fn queue_limits(ctx: &ApplyContext<'_, '_>, user: &User) -> (FairShare, FairShar
     (entries, bytes)
 }
 
-/// Why a queue has no room for one more entry of a sender. `None` if there is room.
+/// Returns the reason why another entry from a sender does not fit, or `None` if it does.
 fn exceeded_limit(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -117,8 +123,8 @@ fn exceeded_limit(
     Ok((!is_allowed).then_some(Code::SenderQuota))
 }
 
-/// Deletes one page of the oldest entries that some device has acknowledged, and returns their number. `None` if the
-/// outbox has no room for the receipts.
+/// Deletes one page of the oldest entries that any device has acked, and returns their count.
+/// Returns `None` if the receipts do not fit in the outbox.
 fn evict(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,

@@ -1,6 +1,7 @@
-//! Time to live: deletes expired entries.
+//! Deletes entries whose time to live has elapsed.
 //!
-//! A pass looks at every entry of a due queue. It runs in bounded steps and stores its progress in the user's row.
+//! A pass scans every entry of a due queue. It runs in bounded steps and stores its progress in the
+//! user's row.
 
 use roost_proto::storage::{Expire, Outcome, User};
 
@@ -10,13 +11,14 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::done;
 use crate::storage::Error;
 
-/// How many entries one command looks at, over all users that it names.
+/// Maximum number of entries that one command scans, across all its users.
 const EXPIRE_STEP_ENTRIES_MAX: usize = 4096;
 
-/// How long expired entries are kept when their senders cannot be told yet, because the outbox is full.
+/// Delay before retrying expired entries whose senders cannot be notified yet because the outbox is
+/// full.
 pub(crate) const EXPIRY_RETRY_DELAY_MS: u64 = 10_000;
 
-/// Deletes expired entries from the queues of these users, in order, up to the bound of one step.
+/// Deletes expired entries from the given users' queues, in order, up to the limit for one step.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, expire: &Expire) -> Result<Outcome, Error> {
     let mut budget = EXPIRE_STEP_ENTRIES_MAX;
     let mut more = false;
@@ -30,13 +32,13 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, expire: &Expire) -> Result<
     Ok(done(more))
 }
 
-/// Continues the pass over one user's queue. True if it has not reached the end.
+/// Continues the pass over one user's queue. Returns true if it has not reached the end.
 fn continue_pass(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     budget: &mut usize,
 ) -> Result<bool, Error> {
-    // Reading the user's row counts, too.
+    // Reading the user's row also counts against the budget.
     *budget -= 1;
     if !ctx.owns(name) {
         return Ok(false);
@@ -48,14 +50,14 @@ fn continue_pass(
         return Ok(false);
     }
     let first = user.expiry_seq.max(user.done_seq) + 1;
-    // Look at one entry at least. Otherwise the last user of a full command would make no progress.
+    // Scan at least one entry, or the last user of a full command would make no progress.
     let max = (*budget).max(1);
     let scanned = entries::headers(ctx, name, first, user.next_seq, max)?;
     *budget -= scanned.len().min(*budget);
     let is_complete = scanned.len() < max;
     let last_seq = scanned.last().map_or(user.expiry_seq, |entry| entry.seq);
     let now = ctx.now();
-    // An acknowledged entry is kept until its sender can be told *delivered*.
+    // An acked entry is retained until its *delivered* receipt can be sent.
     let is_unreported = |entry: &EntryHeader| {
         entry.has_sender
             && entry.seq > user.reported_seq
@@ -65,7 +67,7 @@ fn continue_pass(
         .into_iter()
         .partition(|entry| entry.expires_ms <= now && !is_unreported(entry));
     if !delivery_receipts::report_removed(ctx, name, &user, &expired)? {
-        // Postpone this user, so that a full outbox does not hold up the users after it.
+        // Postpone this user so that a full outbox does not block the following users.
         let retry_ms = now.saturating_add(EXPIRY_RETRY_DELAY_MS);
         cleanup_schedule::set_expiry(ctx, name, &mut user, retry_ms);
         ctx.txn.put_user(name, user);
@@ -97,7 +99,7 @@ fn continue_pass(
     Ok(!is_complete)
 }
 
-/// Moves `done_seq` over the expired entries at the head of the queue.
+/// Advances `done_seq` past the expired entries at the head of the queue.
 fn advance_head(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> Result<(), Error> {
     let head = entries::headers(ctx, name, user.done_seq + 1, user.next_seq, 1)?;
     let next = head.first().map_or(user.next_seq, |entry| entry.seq);
@@ -112,7 +114,8 @@ fn advance_head(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> 
 fn finish_pass(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
     let next_ms = user.expiry_next_ms;
     cleanup_schedule::clear_expiry(ctx, name, user);
-    // `next_ms` is 0 if the pass has kept no entry. Then all remaining rows only wait for their deletion.
+    // `next_ms` is 0 if the pass kept no entries. All remaining rows are then just pending
+    // deletion.
     if next_ms != 0 {
         cleanup_schedule::schedule_expiry(ctx, name, user, next_ms);
     }

@@ -1,8 +1,10 @@
-//! Where the text of a waiting message is in a queue, so that an edit or a deletion finds it.
+//! Index from message refs to queue entries, so that an edit or deletion can find the text of a
+//! queued message.
 //!
-//! People name a message by its place in the conversation. For a message that the queue's owner has received alone, the place is the
-//! entry's seq. A message of a group, and a copy of a sent message, has a place elsewhere, so these entries have a row. The newest edit
-//! of a message has one, too, under the place of that message.
+//! Users identify a message by its message ref within the conversation. For a direct message to the
+//! queue's owner, the ref is the entry's seq. Group messages and copies of sent messages have refs
+//! assigned elsewhere, so their entries need an index row. The latest edit of a message also has a
+//! row, under that message's ref.
 
 use roost_base::auth::ClusterSecret;
 use roost_base::types::{UserHash, UserId};
@@ -13,21 +15,21 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// The places under which the text of an entry is found.
+/// The message refs under which an entry is indexed.
 #[derive(Debug)]
 pub(crate) struct IndexRefs {
     conversation: UserHash,
-    /// The message's own place. `None` if that is the entry's seq.
+    /// The message's own ref, or `None` if that is the entry's seq.
     own: Option<u64>,
-    /// The place of the message that the entry edits.
+    /// The ref of the message that the entry edits.
     edited: Option<u64>,
 }
 
 impl IndexRefs {
-    /// `None` for most entries: they need no row.
+    /// Returns `None` for most entries, which need no index row.
     pub(crate) fn from_envelope(secret: &ClusterSecret, envelope: &Envelope) -> Option<Self> {
         let has_foreign_ref = !(envelope.group.is_empty() && envelope.to.is_empty());
-        // Notices of a group cannot be edited or deleted.
+        // Group notices cannot be edited or deleted.
         let own = envelope
             .message_ref
             .filter(|_| has_foreign_ref && !envelope.from.is_empty());
@@ -42,7 +44,7 @@ impl IndexRefs {
     }
 }
 
-/// Notes the places of a new entry.
+/// Indexes a new entry.
 pub(crate) fn insert(ctx: &mut ApplyContext<'_, '_>, name: &str, seq: u64, envelope: &Envelope) {
     let Some(refs) = IndexRefs::from_envelope(ctx.secret, envelope) else {
         return;
@@ -59,7 +61,8 @@ pub(crate) fn insert(ctx: &mut ApplyContext<'_, '_>, name: &str, seq: u64, envel
     }
 }
 
-/// Forgets the places of an entry that is deleted. A later edit may have taken the place of an earlier one.
+/// Removes a deleted entry from the index. An edit's row may already have been overwritten by a
+/// later edit.
 pub(crate) fn remove(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -80,8 +83,9 @@ pub(crate) fn remove(
     Ok(())
 }
 
-/// The entries that have the text of the message with this place, in the conversation of `envelope`: the message itself, if it has a row, and
-/// its newest edit. Earlier edits have lost their text.
+/// Returns the entries that hold the text of the given message in the conversation of `envelope`:
+/// the message itself, if it is indexed, and its latest edit. Earlier edits have already been
+/// redacted.
 pub(crate) fn find(
     ctx: &ApplyContext<'_, '_>,
     name: &str,
@@ -98,7 +102,7 @@ pub(crate) fn find(
     Ok(seqs)
 }
 
-/// Stands for a group, or for the other one of two people.
+/// Returns the hash that identifies a conversation: the group, or the peer in a direct chat.
 pub(crate) fn conversation_hash(secret: &ClusterSecret, envelope: &Envelope) -> UserHash {
     let Envelope {
         group, to, from, ..
@@ -106,7 +110,8 @@ pub(crate) fn conversation_hash(secret: &ClusterSecret, envelope: &Envelope) -> 
     let name = [group, to].into_iter().find(|name| !name.is_empty());
     let mut hash = secret.user_hash(name.unwrap_or(from));
     if !to.is_empty() && !UserId::is_group(to) {
-        // What a user has sent has its place in the queue of the other one, so it is kept apart from what has come.
+        // Sent messages have refs in the peer's queue, so they must be kept separate from received
+        // ones.
         hash.0.reverse();
     }
     hash

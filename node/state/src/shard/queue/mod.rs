@@ -1,5 +1,4 @@
-//! A user's message queue: accepting messages exactly once and in order, acknowledgements, expiry,
-//! eviction, and receipts.
+//! A user's message queue: exactly-once, in-order acceptance, acks, expiry, eviction and receipts.
 
 pub(crate) mod accept;
 pub(crate) mod acks;

@@ -1,5 +1,5 @@
-//! Notices: entries in a user's own queue that tell its devices about changes of the account. They have no sender, so
-//! no receipts are written for them.
+//! Notices: entries in a user's own queue that inform their devices of account changes. Notices
+//! have no sender, so they generate no receipts.
 
 use prost::Message as _;
 use roost_proto::storage::{Device, User};
@@ -12,19 +12,20 @@ use super::{entries, eviction};
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::storage::Error;
 
-/// How long a notice waits for a device.
+/// Time to live of a notice.
 pub(crate) const TTL_MS: u64 = 30 * DAY_MS;
 
-/// What a notice says of a device.
+/// The kind of device change that a notice reports.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeviceChange {
     Added,
     Removed,
-    /// The device was removed because it was not connected for a long time.
+    /// The device was removed after being offline for a long time.
     WasIdle,
 }
 
-/// Tells the user's present devices about a change of the devices. The caller stores `user`.
+/// Notifies the user's current devices that a device was added or removed. The caller stores
+/// `user`.
 pub(crate) fn notify_device_change(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -44,7 +45,7 @@ pub(crate) fn notify_device_change(
     append(ctx, name, user, notice)
 }
 
-/// Tells the user's devices about a change of the contact list. The caller stores `user`.
+/// Notifies the user's devices of a contact list change. The caller stores `user`.
 pub(crate) fn notify_contact_change(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -59,7 +60,7 @@ pub(crate) fn notify_contact_change(
     append(ctx, name, user, notice)
 }
 
-/// Tells the user's devices that another user is blocked, or no longer. The caller stores `user`.
+/// Notifies the user's devices that a peer was blocked or unblocked. The caller stores `user`.
 pub(crate) fn notify_block_change(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -74,7 +75,8 @@ pub(crate) fn notify_block_change(
     append(ctx, name, user, notice)
 }
 
-/// Tells the user's devices that one of them, or an administrator, has changed the registration lock. The caller stores `user`.
+/// Notifies the user's devices that one of them, or an administrator, changed the registration
+/// lock. The caller stores `user`.
 pub(crate) fn notify_lock_change(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -92,7 +94,8 @@ pub(crate) fn notify_lock_change(
     append(ctx, name, user, notice)
 }
 
-/// Tells a user that a member of a group does not get a message. False if the user does not exist.
+/// Notifies a user that a group member will not receive a message. Returns false if the user does
+/// not exist.
 pub(crate) fn notify_undelivered(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -110,7 +113,7 @@ pub(crate) fn notify_undelivered(
     Ok(true)
 }
 
-/// A notice as an entry of a queue.
+/// Wraps a notice in an envelope.
 pub(crate) fn envelope(ctx: &ApplyContext<'_, '_>, notice: notice::Notice) -> Envelope {
     let notice = Notice {
         notice: Some(notice),
@@ -123,7 +126,7 @@ pub(crate) fn envelope(ctx: &ApplyContext<'_, '_>, notice: notice::Notice) -> En
     }
 }
 
-/// The notice is dropped if the queue has no room for it, and if the user has no device.
+/// Appends a notice. It is dropped if it does not fit in the queue or the user has no devices.
 fn append(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,

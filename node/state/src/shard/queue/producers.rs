@@ -1,4 +1,5 @@
-//! The chains of a sender device to a recipient. Messages are accepted in order: only a chain's next position is taken.
+//! The producers of a sender device for one recipient. Messages are accepted in order: only a
+//! producer's next position is accepted.
 
 use roost_proto::storage::{Producer, SendItem};
 use roost_proto::v1::{Code, Error as Rejection};
@@ -6,7 +7,8 @@ use roost_proto::v1::{Code, Error as Rejection};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
 
-/// The position that the item's chain expects next. `None` for an unknown chain.
+/// Returns the next position expected from the item's producer, or `None` if the producer is
+/// unknown.
 pub(crate) fn expected_position(producers: &[Producer], item: &SendItem) -> Option<u64> {
     let existing = producers
         .iter()
@@ -14,7 +16,7 @@ pub(crate) fn expected_position(producers: &[Producer], item: &SendItem) -> Opti
     existing.map(|producer| producer.next_position)
 }
 
-/// Rejects an item that is not at its chain's next position.
+/// Rejects an item that is not at its producer's next position.
 pub(crate) fn check(producers: &[Producer], item: &SendItem) -> Result<(), Rejection> {
     let existing = expected_position(producers, item);
     let expected = existing.unwrap_or(1);
@@ -40,7 +42,7 @@ pub(crate) fn check(producers: &[Producer], item: &SendItem) -> Result<(), Rejec
     })
 }
 
-/// Takes the item's position. A new chain may replace the one that was unused for the longest time.
+/// Consumes the item's position. A new producer may evict the least recently used one.
 pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>, item: &SendItem) {
     let updated = Producer {
         producer_id: item.producer_id,
@@ -66,7 +68,7 @@ pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>,
     producers.push(updated);
 }
 
-/// Removes chains that were unused for a whole window. False if there was nothing to remove.
+/// Removes producers that have been idle for a full window. Returns false if there were none.
 pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>) -> bool {
     let (now, window) = (ctx.now(), ctx.limits.dedup_window_ms);
     let before = producers.len();

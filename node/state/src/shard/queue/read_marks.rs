@@ -1,6 +1,6 @@
-//! The read marks that a user sets for messages of other users.
+//! Read marks that a user sets on other users' messages.
 //!
-//! A mark is a row of the reader, and a *read* watermark for the sender.
+//! A mark is stored as a row of the reader and reported to the sender as a *read* watermark.
 
 use roost_base::types::{UserHash, UserId};
 use roost_proto::storage::outbox_item::Content;
@@ -15,7 +15,8 @@ use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// In how many conversations a user can have a read mark. Further ones get `QUEUE_FULL`.
+/// Maximum number of conversations in which a user can have a read mark. Further marks are rejected
+/// with `QUEUE_FULL`.
 const READ_MARKS_MAX: u64 = 100_000;
 
 /// Marks a conversation as read up to an entry that this device has acknowledged.
@@ -36,7 +37,8 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
     if seq_gaps::is_foreign(&user.lost, user.next_seq - 1, up_to.seq) {
         return Ok(done(false));
     }
-    // The answer to an acknowledgement skips expired entries. So a read mark up to that answer is valid, too.
+    // The cursor in an ack response skips expired entries, so a read mark up to that cursor is also
+    // valid.
     if up_to.seq > user.devices[index].cursor_seq.max(user.done_seq) {
         return Ok(rejected(
             Code::NotDelivered,
@@ -71,7 +73,7 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
     Ok(done(false))
 }
 
-/// Tells a group up to which of its messages this member has read.
+/// Reports to a group how far this member has read its messages.
 fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcome, Error> {
     let key = Key::Membership(ctx.home(), &read.user, &read.from);
     let Some(mut membership): Option<MembershipRow> = ctx.txn.row(&key)? else {
@@ -100,7 +102,7 @@ fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcom
     Ok(done(false))
 }
 
-/// Where the mark stands that this command moves. It never falls.
+/// Returns the current seq of the mark that this command advances. It never decreases.
 pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<u64, Error> {
     if ctx.device(&read.user, read.device)?.is_none() || !UserId::is_valid(&read.from) {
         return Ok(0);
@@ -114,7 +116,8 @@ pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Resul
     Ok(read_seq.unwrap_or(0))
 }
 
-/// Up to which seq a sender is told that its messages are read. `None` without a mark.
+/// Returns the seq up to which a sender's messages are reported as read, or `None` if there is no
+/// mark.
 pub(crate) fn read_up_to(
     ctx: &ApplyContext<'_, '_>,
     name: &str,

@@ -1,12 +1,14 @@
-//! The receipts that a user gets for its own messages.
+//! Receipts that a user receives for their own messages.
 //!
-//! Receipts have their own space, so a full queue does not stop them. A watermark has one row per (peer, status), and
-//! gets a new, higher revision each time that it moves. *Expired* receipts are added as new rows and never merged. A
-//! row is deleted when every device has acknowledged its revision.
+//! Receipts have a separate quota, so a full queue does not block them. A watermark has one row per
+//! (peer, status) and gets a new, higher revision whenever it advances. *Expired* receipts are
+//! appended as new rows and never merged. A row is deleted once every device has acknowledged its
+//! revision.
 //!
-//! If a device never acknowledges receipts, the oldest rows are deleted at the bound, and when they are older than any
-//! message lives. The device is then told that it has missed everything up to `User.forgotten_revision`, and asks for
-//! the status of its open messages by their ids. So receipts are never lost silently, and their number is bounded.
+//! If a device never acknowledges receipts, the oldest rows are dropped when the quota is reached
+//! or when they exceed the maximum message lifetime. The device is then notified that it missed
+//! everything up to `User.dropped_revision`, and queries the status of its pending messages by id.
+//! Receipts are therefore bounded in number but never lost silently.
 
 use std::ops::Range;
 
@@ -22,17 +24,17 @@ use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// How many receipt rows one command deletes.
+/// Maximum number of receipt rows that one command deletes.
 const TRIM_STEP_ROWS_MAX: usize = 1024;
 
-/// How many rows are read at a time to make room for a new receipt.
+/// Number of rows read at a time while evicting for a new receipt.
 const EVICT_BATCH_ROWS: usize = 32;
 
-/// The most rows that are deleted to make room for one new receipt. This is enough for the largest one: an *expired*
-/// receipt with a range for each entry that one expiry step looks at.
+/// Maximum number of rows evicted for one new receipt. This suffices for the largest receipt: an
+/// *expired* receipt with one range per entry that an expiry step scans.
 const EVICT_ROWS_MAX: usize = 4096;
 
-/// Moves a device's receipt revision, and deletes the rows that every device has acknowledged.
+/// Advances a device's receipt revision and deletes the rows that every device has acknowledged.
 pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Outcome, Error> {
     let Some((mut user, index)) = ctx.device(&ack.user, ack.device)? else {
         return Ok(rejected(Code::Unauthenticated, "no such device"));
@@ -44,7 +46,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Ou
         return Ok(done(false));
     }
     let trimmed = if user.trimming {
-        // Rows that all devices acknowledged earlier may not be deleted yet.
+        // Rows that all devices acknowledged earlier might still exist.
         0
     } else {
         min_acked_revision(&user).unwrap_or_default()
@@ -69,8 +71,8 @@ pub(crate) fn start_trim(
     Ok(())
 }
 
-/// Deletes a bounded number of rows: those that every device has acknowledged, or all rows of a removed account. True
-/// if no such rows are left.
+/// Deletes a bounded number of rows that every device has acknowledged or that belong to a removed
+/// account. Returns true if no such rows remain.
 pub(crate) fn trim(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -79,7 +81,7 @@ pub(crate) fn trim(
     trim_from(ctx, name, user, 0)
 }
 
-/// Gives a user a receipt from the outbox of another shard, or of this one. False if the user does not exist.
+/// Stores a receipt from any shard's outbox for a user. Returns false if the user does not exist.
 pub(crate) fn merge(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -113,8 +115,8 @@ pub(crate) fn merge(
     Ok(true)
 }
 
-/// Deletes the row of an earlier state of a watermark, and points its index row to the next revision. False, with
-/// nothing written, if the watermark does not move. The caller stores `user`.
+/// Deletes a watermark's previous row and points its index row at the next revision. Returns false
+/// and writes nothing if the watermark does not advance. The caller stores `user`.
 fn replace_watermark(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -134,7 +136,8 @@ fn replace_watermark(
     if (receipt.incarnation, receipt.up_to_seq) <= (old.incarnation, old.up_to_seq) {
         return Ok(false);
     }
-    // A receipt of an earlier incarnation is about other messages, so its row stays until it is acknowledged.
+    // A receipt from an earlier incarnation refers to different messages, so its row is retained
+    // until it is acknowledged.
     if receipt.incarnation == old.incarnation {
         ctx.txn.delete_row(&key);
         subtract_usage(ctx, user, &old);
@@ -143,19 +146,19 @@ fn replace_watermark(
     Ok(true)
 }
 
-/// The bytes that a receipt counts for. Only fields that no version will change are counted, so that the same number is
-/// added and later subtracted.
+/// Returns the size that a receipt counts against the quota. It depends only on fields that no
+/// version will change, so that the amount added is the amount later subtracted.
 pub(crate) fn receipt_bytes(receipt: &Receipt) -> u64 {
-    /// For the row's key and the fields that every receipt has.
+    /// Size of the key and of the fields common to all receipts.
     const OVERHEAD_BYTES: usize = 64;
-    /// Two seqs.
+    /// Size of two seqs.
     const RANGE_BYTES: usize = 16;
     let ranges = receipt.ranges.len() + receipt.lost.len();
     (OVERHEAD_BYTES + receipt.peer.len() + RANGE_BYTES * ranges) as u64
 }
 
-/// As [`trim`], where all rows up to the revision `trimmed` are deleted already. Reading that range again would pass
-/// over every row that was ever deleted there.
+/// Like [`trim`], but skips the rows up to revision `trimmed`, which are already deleted.
+/// Rescanning that range would iterate over all of its tombstones.
 fn trim_from(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -176,14 +179,15 @@ fn trim_from(
     Ok(is_done)
 }
 
-/// The revision that every device has acknowledged. `None` without devices.
+/// Returns the highest revision that every device has acknowledged, or `None` if there are no
+/// devices.
 fn min_acked_revision(user: &User) -> Option<u64> {
     let devices = user.devices.iter();
     devices.map(|device| device.receipt_revision).min()
 }
 
-/// Deletes the oldest rows until there is room for one more. Also deletes a bounded number of rows that are older than
-/// any message. The caller stores `user`.
+/// Evicts the oldest rows until a new one fits. Also evicts a bounded number of rows that exceed
+/// the maximum message lifetime. The caller stores `user`.
 fn evict_oldest(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -218,7 +222,7 @@ fn evict_oldest(
     Ok(())
 }
 
-/// The existing rows of these revisions, at most `max`.
+/// Loads up to `max` existing rows with these revisions.
 fn load_rows(
     ctx: &ApplyContext<'_, '_>,
     name: &str,

@@ -1,5 +1,5 @@
-//! Removes the text of messages that were edited or deleted before all devices had them. The new text, or the deletion, is a message
-//! of its own and follows.
+//! Redacts messages that were edited or deleted before all devices received them. The edit or
+//! deletion itself follows as a separate message.
 
 use roost_proto::storage::{GroupReceipts, SendItem, User};
 use roost_proto::v1::{Code, Envelope, Error as Rejection, GroupRole, Reference, Relation};
@@ -11,7 +11,7 @@ use crate::shard::engine::rejection::rejection;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Rejects a change of somebody else's message. Groups have their own rule: [`check_in_group`].
+/// Rejects an edit or deletion of another user's message. For groups, see [`authorize_in_group`].
 pub(crate) fn authorize(from: &str, item: &SendItem) -> Result<(), Rejection> {
     match &item.relates_to {
         Some(relates_to) if relates_to.redacts() && relates_to.author != from => {
@@ -21,7 +21,7 @@ pub(crate) fn authorize(from: &str, item: &SendItem) -> Result<(), Rejection> {
     }
 }
 
-/// As [`check`], for a message to a group. It is known for 30 days who has sent a message.
+/// Like [`authorize`], for a group message. The sender of a group message is retained for 30 days.
 pub(crate) fn authorize_in_group(
     ctx: &ApplyContext<'_, '_>,
     group: &str,
@@ -40,8 +40,8 @@ pub(crate) fn authorize_in_group(
     Ok(is_allowed.then_some(()).ok_or_else(not_author_error))
 }
 
-/// Removes the text of the message that `envelope` changes from a user's queue: the message, and its edits. If the user has sent the
-/// message, its file is deleted with it. The caller stores `user`.
+/// Redacts the message that `envelope` edits or deletes, and its earlier edits, in a user's queue.
+/// If the user sent the message, deleting it also deletes its file. The caller stores `user`.
 pub(crate) fn redact(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -57,7 +57,7 @@ pub(crate) fn redact(
     };
     let message_ref = relates_to.message_ref.unwrap_or_default();
     let mut seqs = message_index::find(ctx, name, envelope, message_ref.seq)?;
-    // In a group, the group's shard has checked the sender's right.
+    // For a group message, the group's shard has already authorized the sender.
     let is_direct = envelope.group.is_empty() && envelope.to.is_empty();
     if is_direct && [0, user.incarnation].contains(&message_ref.incarnation) {
         seqs.push(message_ref.seq);

@@ -1,11 +1,13 @@
-//! Takes copies of the messages that a user's devices have sent. They are entries for the user's other devices, with the
-//! recipient in `Envelope.to`.
+//! Accepts copies of the messages that a user's devices have sent. A copy is a queue entry for the
+//! user's other devices, with the recipient in `Envelope.to`.
 //!
-//! A copy comes through the outbox of the recipient's shard ([`outbox`](crate::shard::engine::outbox)). The device that has sent the message
-//! does not get it: reads leave the entry out ([`Slice::take_own`](crate::shard::read::Slice::take_own)), and it is deleted when all
-//! other devices have acknowledged it ([`queue`](super::acks)).
+//! Copies arrive through the [`outbox`](crate::shard::engine::outbox) of the recipient's shard. The
+//! sending device does not receive its own copy: reads omit the entry
+//! ([`Slice::remove_own_copies`](crate::shard::read::Slice::remove_own_copies)), and it is deleted
+//! once all other devices have acknowledged it ([`acks`](super::acks)).
 //!
-//! A read mark reaches the other devices as a notice that is addressed like a copy, so the same rules hold for it.
+//! A read mark reaches the other devices as a notice that is addressed like a copy, so the same
+//! rules apply.
 
 use roost_proto::storage::{MessageCopy, Outcome, Read, User};
 use roost_proto::v1::{Envelope, ReadNotice, notice};
@@ -16,8 +18,8 @@ use crate::shard::accounts::media;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 
-/// Adds a copy to the queue of its sender. A copy that finds no room is dropped and counted. False if the sender's account or
-/// the sending device does not exist.
+/// Appends a copy to its sender's queue. A copy that does not fit is dropped and counted. Returns
+/// false if the sender's account or the sending device does not exist.
 pub(crate) fn accept(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -26,11 +28,12 @@ pub(crate) fn accept(
     let Some(envelope) = copy.envelope.clone().filter(|_| ctx.owns(name)) else {
         return Ok(false);
     };
-    // Device numbers are never used again. So an account that was removed and created again gets no copies of earlier messages.
+    // Device numbers are never reused, so a recreated account receives no copies of earlier
+    // messages.
     let Some((mut user, _)) = ctx.device(name, envelope.device)? else {
         return Ok(false);
     };
-    // The copy may be too late for the other devices, or have no room. The text that it takes back must still disappear.
+    // Apply the redaction even if the copy has expired or does not fit.
     redaction::redact(ctx, name, &mut user, &envelope)?;
     media::record_sent(ctx, name, &envelope)?;
     let ttl_ms = copy.expires_ms.saturating_sub(ctx.now());
@@ -41,7 +44,7 @@ pub(crate) fn accept(
     Ok(true)
 }
 
-/// Sets a read mark, and tells the user's other devices if the mark has moved.
+/// Sets a read mark and notifies the user's other devices if it advanced.
 pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcome, Error> {
     if !read.copies {
         return read_marks::mark_read(ctx, read);
@@ -54,7 +57,8 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
     Ok(outcome)
 }
 
-/// The notice is dropped if the queue is more than half full: it must never take the room of a message.
+/// Notifies the other devices of a read mark. The notice is dropped if the queue is more than half
+/// full, so that it never displaces a message.
 fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<(), Error> {
     let Some((mut user, _)) = ctx.device(&read.user, read.device)? else {
         return Ok(());
@@ -79,7 +83,7 @@ fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<(), Error>
     Ok(())
 }
 
-/// Adds the copy to the queue, if there is room. The caller stores `user`.
+/// Appends the copy to the queue if it fits. The caller stores `user`.
 fn append(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -92,7 +96,7 @@ fn append(
     match eviction::ensure_capacity(ctx, name, user, from, bytes)? {
         Capacity::Available { counted } => {
             let seq = entries::append(ctx, name, user, envelope, ttl_ms, counted.then_some(from))?;
-            // The sending device has the message.
+            // The sending device already has the message.
             delivery_receipts::skip_newest(user, seq);
         }
         Capacity::RetryLater | Capacity::Exhausted(_) => ctx.effects.dropped_copies += 1,

@@ -1,4 +1,4 @@
-//! What users know of each other.
+//! Reads of contacts, profiles, topics and groups.
 
 use roost_base::auth::ClusterSecret;
 use roost_proto::accounts::Profile;
@@ -13,10 +13,10 @@ use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
 impl Reader<'_> {
-    /// The users that a user has blocked, in order.
+    /// Returns the users that a user has blocked, in order.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn blocked(&self, name: &str) -> Result<Vec<String>, Error> {
         let rows = self
             .store
@@ -30,10 +30,10 @@ impl Reader<'_> {
         Ok(rows?.into_iter().flatten().collect())
     }
 
-    /// The contact list of a user, in order.
+    /// Returns a user's contact list, in order.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn contacts(&self, name: &str) -> Result<Vec<Contact>, Error> {
         let rows = self
             .store
@@ -51,10 +51,10 @@ impl Reader<'_> {
         Ok(rows?.into_iter().flatten().collect())
     }
 
-    /// What a user knows of another one. `None` if the other one is blocked.
+    /// Returns a user's contact entry for `other`, or `None` if `other` is blocked.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or the row is corrupt.
     pub fn contact(&self, name: &str, other: &str) -> Result<Option<Contact>, Error> {
         let block = Key::Block(self.home, name, other);
         if self.store.get(Column::State, &block.bytes())?.is_some() {
@@ -64,19 +64,19 @@ impl Reader<'_> {
         Ok(Some(value::get(self.store, &key)?.unwrap_or_default()))
     }
 
-    /// Returns the hashes of the peers that a user has paid for looking up.
+    /// Returns the hashes of the peers whose lookups a user has already been charged for.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or the row is corrupt.
     pub fn lookups(&self, name: &str) -> Result<Vec<u64>, Error> {
         let row: Option<Lookups> = value::get(self.store, &Key::Lookups(self.home, name))?;
         Ok(row.unwrap_or_default().peers)
     }
 
-    /// Whether `peer` has written to a user recently, or has a presence subscription with them.
+    /// Whether `peer` has messaged a user recently or has a presence subscription with them.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn is_known_peer(
         &self,
         secret: &ClusterSecret,
@@ -92,26 +92,26 @@ impl Reader<'_> {
         Ok(first.transpose()?.is_some())
     }
 
-    /// What other people see of a user.
+    /// Returns a user's profile.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or the row is corrupt.
     pub fn profile(&self, name: &str) -> Result<Profile, Error> {
         Ok(value::get(self.store, &Key::Profile(self.home, name))?.unwrap_or_default())
     }
 
-    /// A topic that a user publishes.
+    /// Returns one of a user's topics.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or the row is corrupt.
     pub fn topic(&self, name: &str, topic: &str) -> Result<Option<TopicRow>, Error> {
         value::get(self.store, &Key::Topic(self.home, name, topic))
     }
 
-    /// The names of the topics that a user publishes, in order.
+    /// Returns the names of a user's topics, in order.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn topics(&self, name: &str) -> Result<Vec<String>, Error> {
         let range = keys::topics_of(self.home, name);
         let rows = self.store.scan(Column::State, range);
@@ -124,10 +124,11 @@ impl Reader<'_> {
         Ok(names?.into_iter().flatten().collect())
     }
 
-    /// A group, and its members with their numbers; empty if there is none.
+    /// Returns a group and its members with their numbers. Both are empty if the group does not
+    /// exist.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn group(&self, name: &str) -> Result<(GroupRow, Vec<(u64, MemberRow)>), Error> {
         let (home, store) = (self.home, self.store);
         let row: GroupRow = value::get(store, &Key::Group(home, name))?.unwrap_or_default();
@@ -136,18 +137,18 @@ impl Reader<'_> {
         Ok((row, members))
     }
 
-    /// Which members have a message of a group. `None` if it is not known any more.
+    /// Returns the receipts of a group message, or `None` if they are no longer retained.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or the row is corrupt.
     pub fn group_receipts(&self, name: &str, seq: u64) -> Result<Option<GroupReceipts>, Error> {
         value::get(self.store, &Key::GroupReceipts(self.home, name, seq))
     }
 
-    /// The addresses and names of the groups that a user belongs to, in order.
+    /// Returns the address and name of each group that a user belongs to, in order.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn memberships(&self, name: &str) -> Result<Vec<(String, String)>, Error> {
         let range = keys::memberships_of(self.home, name);
         let rows = self.store.scan(Column::State, range);
@@ -161,10 +162,10 @@ impl Reader<'_> {
         Ok(groups?.into_iter().flatten().collect())
     }
 
-    /// The items of a topic with their ids, the oldest first.
+    /// Returns a topic's items with their ids, oldest first.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn items(&self, name: &str, topic: &str) -> Result<Vec<(String, ItemRow)>, Error> {
         let range = keys::items_of(self.home, name, topic);
         let rows = self.store.scan(Column::State, range);

@@ -1,4 +1,4 @@
-//! Exports what a shard stores about a user, as JSON objects. Keys of devices are left out.
+//! Exports the data that a shard stores about a user as JSON objects. Device keys are omitted.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -16,12 +16,12 @@ use super::{Reader, UserRow};
 use crate::storage::keys::Key;
 use crate::storage::{self, Column, value};
 
-/// Rows in one page.
+/// Maximum number of rows per page.
 const PAGE_ROWS_MAX: usize = 500;
-/// Bytes of JSON in one page. A larger row is a page of its own.
+/// Maximum size of a page's JSON. A larger row gets its own page.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// A page of what the shard stores about a user. Empty if there is no such account.
+/// Returns a page of the user's data. The page is empty if the account does not exist.
 pub fn export(reader: &Reader<'_>, request: &ExportUser) -> Result<UserExport, storage::Error> {
     export_page(reader, &request.user, &request.from)
 }
@@ -46,7 +46,7 @@ fn export_page(reader: &Reader<'_>, name: &str, from: &[u8]) -> Result<UserExpor
     Ok(page)
 }
 
-/// What one stored row says about the user. Empty for rows that only help to find others.
+/// Converts a stored row to exported rows. Returns none for index rows.
 fn export_row(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>, storage::Error> {
     let key = Key::decode(Column::State, &row.key)?;
     let row_kind = key.kind_name();
@@ -66,7 +66,7 @@ fn export_row(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>
         }
         Key::ReadMark(_, _, sender) => {
             let mark: ReadMarkRow = value::decode(row_kind, &row.key, value)?;
-            // The shard itself does not know the sender's name here.
+            // The shard stores only a hash of the sender's id here.
             let sender = u128::from_be_bytes(sender.0);
             let json =
                 json!({ "sender_hash": format!("{sender:032x}"), "up_to_seq": mark.up_to_seq });
@@ -90,7 +90,7 @@ fn export_row(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>
         }
         Key::Lookups(..) => {
             let row: Lookups = value::decode(row_kind, &row.key, value)?;
-            // The shard has only hashes of these users.
+            // The shard stores only hashes of these users.
             let json = json!({ "users": row.peers.len() });
             vec![json_row("lookups", &json)]
         }
@@ -236,7 +236,7 @@ mod tests {
         generation: 1,
     };
 
-    /// The state after these commands, with one read mark of Bob.
+    /// Returns a store with these commands applied, plus one read mark for Bob.
     fn store_with(commands: Vec<command::Command>) -> MemoryStore {
         let store = MemoryStore::new();
         let machine = UserShard {
@@ -267,7 +267,7 @@ mod tests {
         store
     }
 
-    /// All pages, and the rows of all pages as (kind, JSON).
+    /// Returns all pages, and their rows as (kind, JSON).
     fn export(store: &MemoryStore, name: &str) -> (Vec<UserExport>, Vec<(String, Value)>) {
         let reader = Reader::new(store, HOME);
         let mut pages = vec![export_page(&reader, name, b"").unwrap()];
@@ -300,7 +300,7 @@ mod tests {
         assert_eq!(export(&store, "carol").1, []);
     }
 
-    /// Goal: pages are bounded, and together they have each row once. Method: more messages than two pages hold.
+    /// Pages are limited in size, and together they contain each row exactly once.
     #[test]
     fn each_page_resumes_after_the_previous_one() {
         let count = 2 * PAGE_ROWS_MAX as u64;

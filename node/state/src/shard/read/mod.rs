@@ -1,5 +1,5 @@
-//! Reads of a shard's state by the layers above, outside apply. Only a leader that has applied the first entry of its
-//! own term may answer clients from them.
+//! Read access to a shard's state for the layers above, outside of apply. Only a leader that has
+//! applied the first entry of its own term may serve clients from these reads.
 
 mod contacts;
 mod export;
@@ -23,10 +23,10 @@ use super::queue::receipts::receipt_bytes;
 use crate::storage::keys::{self, Home, Key};
 use crate::storage::{Column, Error, Read, Rows, value};
 
-/// Files in a page of [`Reader::media_page`].
+/// Number of files per page of [`Reader::media_page`].
 const PAGE_FILES: usize = 1_024;
 
-/// Files, each with its owner and id.
+/// A page of files, as (owner, id, row).
 pub type MediaPage = Vec<(String, String, Media)>;
 
 /// Reads one replica's state.
@@ -36,70 +36,70 @@ pub struct Reader<'a> {
     home: Home,
 }
 
-/// A row that is stored under a user's id, encoded.
+/// An encoded row that is stored under a user's id.
 #[derive(Clone, Debug)]
 pub struct UserRow {
-    /// The key without the replica's part, so that it is the same on every replica.
+    /// The key without the replica prefix, which makes it identical on every replica.
     pub position: Bytes,
-    /// The whole key.
+    /// The full key.
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
 }
 
 impl<'a> Reader<'a> {
-    /// Reads from the live store or from a frozen view.
+    /// Creates a reader for the live store or a snapshot of it.
     #[must_use]
     pub fn new(store: &'a dyn Read, home: Home) -> Self {
         Self { store, home }
     }
 
-    /// Shard time, and the sums over all users.
+    /// Returns the shard time and the totals over all users.
     ///
     /// # Errors
-    /// Errors of the store, and damage to the row.
+    /// Fails if the store fails or the row is corrupt.
     pub fn applied(&self) -> Result<Applied, Error> {
         Ok(value::get(self.store, &Key::Applied(self.home))?.unwrap_or_default())
     }
 
-    /// A user's row. An account that is being erased has one, too.
+    /// Returns a user's row. An account that is being erased still has one.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or the row is corrupt.
     pub fn user(&self, name: &str) -> Result<Option<User>, Error> {
         value::get(self.store, &Key::User(self.home, name))
     }
 
-    /// What is rarely read of an account.
+    /// Returns an account's rarely read fields.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or the row is corrupt.
     pub fn account(&self, name: &str) -> Result<AccountRow, Error> {
         Ok(value::get(self.store, &Key::AccountRow(self.home, name))?.unwrap_or_default())
     }
 
-    /// A device that was replaced.
+    /// Returns the record of a replaced device.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or the row is corrupt.
     pub fn former_device(&self, name: &str, device: u32) -> Result<Option<FormerDevice>, Error> {
         let key = Key::FormerDevice(self.home, name, DeviceId(device));
         value::get(self.store, &key)
     }
 
-    /// A file that a user sends.
+    /// Returns the metadata of a user's file.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or the row is corrupt.
     pub fn media(&self, user: &str, id: &str) -> Result<Option<Media>, Error> {
         value::get(self.store, &Key::Media(self.home, user, id))
     }
 
-    /// A page of the files of all users: owner, id, and the row. It is empty behind the last file. `after` is the last file of the page
-    /// before, and becomes that of this one.
+    /// Returns the next page of all users' files, or an empty page at the end. `after` is the last
+    /// file of the previous page and is advanced to the last file of this one.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn media_page(&self, after: &mut Option<(String, String)>) -> Result<MediaPage, Error> {
         let last = after.as_ref().map(|(user, id)| (&**user, &**id));
         let rows = self.store.scan(Column::State, keys::media(self.home, last));
@@ -117,10 +117,10 @@ impl<'a> Reader<'a> {
         Ok(page)
     }
 
-    /// Jobs that are due at `now_ms`, in order, starting after the job `after` if given.
+    /// Returns the jobs that are due at `now_ms`, in order, starting after `after` if given.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn due_jobs(
         &self,
         now_ms: u64,
@@ -144,11 +144,12 @@ impl<'a> Reader<'a> {
         Ok(rows?.into_iter().flatten().collect())
     }
 
-    /// The outbox rows for a destination from a number on, in order: for at most `max` [queues](queues_of), and `bytes_max` bytes of
-    /// receipts and messages. The first row is returned whatever its size.
+    /// Returns a destination's outbox rows in order, starting at `from_number`. The result is
+    /// limited to `max` [queues](queue_count) and `bytes_max` bytes of receipts and messages, but
+    /// the first row is returned regardless of its size.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn outbox(
         &self,
         destination: ShardId,
@@ -172,19 +173,19 @@ impl<'a> Reader<'a> {
         Ok(items)
     }
 
-    /// The next row number for a destination, and how far its rows are deleted.
+    /// Returns a destination's next row number and how far its rows have been trimmed.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or the row is corrupt.
     pub fn outbox_head(&self, destination: ShardId) -> Result<OutboxHead, Error> {
         let key = Key::OutboxHead(self.home, destination);
         Ok(value::get(self.store, &key)?.unwrap_or_default())
     }
 
-    /// Every destination that ever had outbox rows.
+    /// Returns the head of every destination that has ever had outbox rows.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn outbox_heads(&self) -> Result<Vec<(ShardId, OutboxHead)>, Error> {
         let range = keys::outbox_heads(self.home);
         let rows = self.store.scan(Column::State, range);
@@ -198,18 +199,20 @@ impl<'a> Reader<'a> {
         Ok(rows?.into_iter().flatten().collect())
     }
 
-    /// Users whose queues may hold entries that have expired by `now_ms`. The longest overdue come first.
+    /// Returns the users whose queues may hold entries that have expired by `now_ms`, most overdue
+    /// first.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn due_expiries(&self, now_ms: u64, max: usize) -> Result<Vec<UserId>, Error> {
         self.scan_user_ids(keys::expiry_until(self.home, now_ms), max)
     }
 
-    /// Users with entries in their queues, after this one if given, each with the time at which its queue is looked at next.
+    /// Returns the users with non-empty queues and the time of each queue's next expiry check,
+    /// starting after `after` if given.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn queues(
         &self,
         after: Option<&(u64, UserId)>,
@@ -230,10 +233,10 @@ impl<'a> Reader<'a> {
         Ok(rows?.into_iter().flatten().collect())
     }
 
-    /// Users with rows left to delete, in order, starting after the user `after` if given.
+    /// Returns the users with rows pending deletion, in order, starting after `after` if given.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn pending_trims(&self, after: Option<&UserId>, max: usize) -> Result<Vec<UserId>, Error> {
         let mut range = keys::trims(self.home);
         if let Some(user) = after {
@@ -242,10 +245,10 @@ impl<'a> Reader<'a> {
         self.scan_user_ids(range, max)
     }
 
-    /// Accounts in order, starting after the user `after` if given. Removed accounts are left out.
+    /// Lists accounts in order, starting after `after` if given. Omits removed accounts.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn list_users(
         &self,
         after: Option<&UserId>,
@@ -266,7 +269,8 @@ impl<'a> Reader<'a> {
         Ok(users)
     }
 
-    /// The rows that are stored under a user's id, from a [position](UserRow::position) on; an empty one is the start.
+    /// Iterates over the rows stored under a user's id, starting at a
+    /// [position](UserRow::position). An empty position starts at the beginning.
     pub fn rows_of_user(
         &self,
         name: &str,
@@ -291,12 +295,12 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A hash over every row that apply writes. It does not depend on replica, generation or batch sizes, so the same
-    /// log gives the same hash on every replica. This reads the whole state. It is for tests and for comparing
-    /// replicas.
+    /// Hashes every row that apply writes, for tests and consistency checks. The hash is
+    /// independent of replica, generation and batch sizes, so the same log yields the same hash on
+    /// every replica. Scans the entire state.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn digest(&self) -> Result<u128, Error> {
         let all = keys::home_range(self.home);
         let mut hasher = Xxh3::new();
@@ -327,7 +331,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The bytes that an item of an outbox counts for on its way.
+/// Returns the size that an outbox item counts for in transit.
 fn item_bytes(item: &OutboxItem) -> u64 {
     match &item.content {
         Some(Content::Receipt(receipt)) => receipt_bytes(receipt),
@@ -352,12 +356,13 @@ fn decode_rows<T>(
     rows.collect()
 }
 
-/// The smallest key after this one: no key is a prefix of another of its kind.
+/// Returns the smallest key after `key`. Relies on no key being a prefix of another key of its
+/// kind.
 fn key_after(key: &Key<'_>) -> Bytes {
     [&key.encode()[..], &[0]].concat().into()
 }
 
-/// The user in the key of a user's row, `Trim` row or `Expiry` row.
+/// Extracts the user id from a `User`, `Trim` or `Expiry` key.
 fn user_id_from_key(key: &[u8]) -> Result<Option<UserId>, Error> {
     Ok(match Key::decode(Column::State, key)? {
         Key::User(_, user) | Key::Trim(_, user) | Key::Expiry(_, _, user) => {

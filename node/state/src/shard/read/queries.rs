@@ -1,4 +1,5 @@
-//! Answers to the questions of users, as far as the rows of their shard suffice. Who may see what is decided here.
+//! User queries that can be served from a single shard's rows. Read access control is enforced
+//! here.
 
 use std::collections::BTreeSet;
 
@@ -19,25 +20,25 @@ use crate::shard::groups::group_receipts;
 use crate::shard::{TOPIC_DEFAULT, lookup_hash, lookup_wait_ms, to_group_member};
 use crate::storage;
 
-/// Users in one page of a listing.
+/// Maximum number of users per page of a listing.
 const LIST_USERS_MAX: usize = 500;
 
-/// Maximum number of peers in a lookup for which [`Reader::has_heard_from`] is checked, which takes
-/// three reads each. In a larger lookup they are charged like strangers.
+/// Maximum number of peers in a lookup for which [`Reader::is_known_peer`] is checked, at three
+/// reads each. In a larger lookup, known peers are charged like strangers.
 const RELATED_PEERS_MAX: usize = 100;
 
-/// Why a question has no answer.
+/// A query error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The question names something that cannot exist.
+    /// The query contains an invalid identifier.
     #[error(transparent)]
     Invalid(#[from] InvalidId),
-    /// The rows cannot be read.
+    /// Reading from the store failed.
     #[error(transparent)]
     Store(#[from] storage::Error),
 }
 
-/// A user's devices and settings.
+/// Returns a user's devices and settings.
 pub fn account(reader: &Reader<'_>, user: &str) -> Result<AccountState, Error> {
     let user = UserId::parse(user)?;
     let row = reader.user(user.as_str())?;
@@ -83,7 +84,7 @@ pub fn lookups(
     Ok(state)
 }
 
-/// A page of the shard's accounts.
+/// Returns a page of the shard's accounts.
 pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error> {
     let limit = (request.limit as usize).clamp(1, LIST_USERS_MAX);
     let after = UserId::parse(&request.after).ok();
@@ -117,7 +118,7 @@ pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error
     Ok(UserList { users, more, last })
 }
 
-/// A file that a user sends.
+/// Returns the metadata of a user's file.
 pub fn media(reader: &Reader<'_>, request: &ReadMedia) -> Result<Option<Media>, Error> {
     let user = UserId::parse(&request.user)?;
     if request.id.contains('\0') {
@@ -126,13 +127,14 @@ pub fn media(reader: &Reader<'_>, request: &ReadMedia) -> Result<Option<Media>, 
     Ok(reader.media(user.as_str(), &request.id)?)
 }
 
-/// What a user shows to another one; empty if there is no such user, so that nobody learns who has an account.
+/// Returns the part of a user's profile that is visible to the requester. An unknown user yields an
+/// empty profile, to prevent account enumeration.
 pub fn profile(reader: &Reader<'_>, request: &ReadProfile) -> Result<Profile, Error> {
     let (user, by) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
     Ok(visible_profile(reader, &user, &by)?)
 }
 
-/// Those of these users that have an account, and do not hide it from `by`.
+/// Returns the requested users that have an account and do not hide it from `by`.
 pub fn find_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers, Error> {
     let mut users = Vec::new();
     for user in request.users {
@@ -143,7 +145,7 @@ pub fn find_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers,
     Ok(FoundUsers { users })
 }
 
-/// What a user has published, as far as the reader may see it.
+/// Returns the topics and items of a user that the requester may read.
 pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Published, Error> {
     let (user, by) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
     let mut published = Published::default();
@@ -195,7 +197,7 @@ pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Publish
     Ok(published)
 }
 
-/// A group with its members; empty for a user who is not a member.
+/// Returns a group with its members, or an empty group if the requester is not a member.
 pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
     let (group, by) = (UserId::parse(&request.group)?, &request.by);
     let (row, members) = reader.group(group.as_str())?;
@@ -217,7 +219,7 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
     })
 }
 
-/// Which members have a message of a group; empty for all but its sender.
+/// Returns the receipts of a group message. They are empty for anyone but its sender.
 pub fn message_receipts(
     reader: &Reader<'_>,
     request: &ReadGroupReceipts,
@@ -235,7 +237,7 @@ pub fn message_receipts(
         return Ok(GroupReceipts::default());
     }
     let member_names = |set: &[u8]| {
-        // A new member may have taken the place of a former one.
+        // A new member may have reused a former member's slot.
         let members = members.iter().filter(|(number, member)| {
             member.since < request.seq && group_receipts::contains(set, *number)
         });
@@ -250,7 +252,7 @@ pub fn message_receipts(
     })
 }
 
-/// The groups that a user belongs to, without their members.
+/// Returns the groups that a user belongs to, without their members.
 pub fn groups(reader: &Reader<'_>, user: &str) -> Result<GroupList, Error> {
     let groups = reader.memberships(UserId::parse(user)?.as_str())?;
     let groups = groups.into_iter().map(|(group, name)| Group {
@@ -322,15 +324,17 @@ fn summarize_profile(profile: Profile) -> ProfileSummary {
     }
 }
 
-/// The id by which clients know a picture (XEP-0084, section 4.1).
+/// Returns the id by which clients identify an avatar (XEP-0084, section 4.1).
 fn avatar_id(avatar: &[u8]) -> String {
     let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, avatar);
     let bytes = hash.as_ref().iter();
     bytes.map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What reaches the recipient of a signal. Nothing comes from blocked users, presences and news only from people whom the recipient
-/// wants to see. A query would tell whether the recipient is online, so it comes only from people who may see that.
+/// Reduces an ephemeral request to the parts that may reach its recipient. Nothing is accepted from
+/// blocked users. Presence and pubsub events are accepted only from users to whom the recipient is
+/// subscribed. An IQ would reveal whether the recipient is online, so it is accepted only from the
+/// recipient's subscribers.
 pub fn filter_ephemeral(
     reader: &Reader<'_>,
     to: &UserId,
@@ -388,7 +392,7 @@ mod tests {
         }
     }
 
-    /// Whether Bob gets a signal of Ann, and whether it asks him.
+    /// Returns whether Ann's event reaches Bob, and whether her presence request does.
     fn run_filter(shard: &Shard, request: EphemeralRequest) -> (bool, bool) {
         let (ann, bob) = (UserId::parse("ann").unwrap(), UserId::parse("bob").unwrap());
         let allowed = filter_ephemeral(&shard.reader(), &bob, &ann, request).unwrap();
@@ -400,7 +404,7 @@ mod tests {
         (has_event, allowed.wants_presence)
     }
 
-    /// Goal: nobody learns that Bob is online, or bothers him, against his will.
+    /// Presence is neither revealed nor received without the recipient's consent.
     #[test]
     fn ephemeral_events_require_recipient_consent() {
         let mut shard = Shard::empty();
@@ -457,7 +461,7 @@ mod tests {
         assert_eq!(run_filter(&shard, typing()), (false, false));
     }
 
-    /// Goal: everybody reads only what he may.
+    /// Users can read only the topics that they have access to.
     #[test]
     fn topic_reads_enforce_access_setting() {
         let mut shard = Shard::empty();

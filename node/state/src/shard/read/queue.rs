@@ -1,7 +1,7 @@
-//! Reads of what waits for a user's devices: entries and receipts.
+//! Reads of the entries and receipts that are pending for a user's devices.
 //!
-//! A queue is read through its user's row: entries at or below `done_seq` count as deleted, even while their rows still
-//! exist.
+//! A queue is read through its user's row: entries at or below `done_seq` count as deleted, even if
+//! their rows still exist.
 
 use roost_base::types::DeviceId;
 use roost_proto::storage::{Entry, ReceiptRow};
@@ -15,31 +15,33 @@ use crate::shard::queue::receipts::receipt_bytes;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// How many queues [`Reader::oldest_accepted_ms`] reads.
+/// Maximum number of queues that [`Reader::oldest_accepted_ms`] reads.
 pub const OLDEST_QUEUES_MAX: usize = 16;
 
-/// A piece of a queue.
+/// A contiguous part of a queue.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Slice {
-    /// Entries in the order of their seqs.
+    /// Entries in seq order.
     pub entries: Vec<(u64, Entry)>,
-    /// Seqs between the start of the read and `next_seq` that have no entry any more: it has expired, was evicted, or
-    /// every device has acknowledged it.
+    /// Seqs between the start of the read and `next_seq` whose entries no longer exist because they
+    /// expired, were evicted, or were acknowledged by every device.
     pub skipped: Vec<Range>,
-    /// No entry beyond this one has expired, was evicted or lost, or is acknowledged by all devices. Only set with skipped ranges.
+    /// No entry above this seq has expired, been evicted or lost, or been acknowledged by all
+    /// devices. Set only if there are skipped ranges.
     missed_seq: u64,
-    /// Where the next read starts. This is the queue's end if there is nothing more.
+    /// Start of the next read, or the end of the queue if no entries remain.
     pub next_seq: u64,
-    /// The read stopped at a bound, so there may be more entries.
+    /// Whether the read stopped at a limit, in which case more entries may follow.
     pub is_full: bool,
 }
 
 impl Reader<'_> {
-    /// Entries of a user's queue from `from_seq` on: at most `entries_max` entries and `bytes_max` bytes
-    /// ([`entry_bytes`]). The first entry is returned whatever its size. A removed or unknown user has no entries.
+    /// Reads up to `entries_max` entries and `bytes_max` bytes ([`entry_bytes`]) from a user's
+    /// queue, starting at `from_seq`. The first entry is returned regardless of its size. A removed
+    /// or unknown user has no entries.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn entries(
         &self,
         name: &str,
@@ -48,7 +50,8 @@ impl Reader<'_> {
         bytes_max: u64,
     ) -> Result<Slice, Error> {
         let mut slice = self.read_slice(name, from_seq, entries_max, bytes_max)?;
-        // The user's row is read again after the entries, so that it knows of all that were deleted in between.
+        // Reread the user's row after the entries, so that it covers any that were deleted
+        // concurrently.
         if !slice.skipped.is_empty() {
             slice.missed_seq = self.user(name)?.map_or(u64::MAX, |user| {
                 let lost_seq = user.lost.last().map_or(0, |range| range.last);
@@ -98,11 +101,11 @@ impl Reader<'_> {
         Ok(slice)
     }
 
-    /// A user's receipts after a revision, in order: at most `max` receipts and `bytes_max` bytes ([`receipt_bytes`]).
-    /// The first receipt is returned whatever its size.
+    /// Reads up to `max` receipts and `bytes_max` bytes ([`receipt_bytes`]) after a revision, in
+    /// order. The first receipt is returned regardless of its size.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn receipts(
         &self,
         name: &str,
@@ -110,7 +113,7 @@ impl Reader<'_> {
         max: usize,
         bytes_max: u64,
     ) -> Result<Receipts, Error> {
-        // Most reads find no new receipts, and the user's row alone shows that.
+        // Fast path: most reads find no new receipts, which the user's row alone shows.
         let user = self.user(name)?.unwrap_or_default();
         if user.next_revision <= after_revision.saturating_add(1) {
             return Ok(Receipts::default());
@@ -128,8 +131,8 @@ impl Reader<'_> {
             }
             receipts.push(receipt);
         }
-        // The user's row is read again after the receipts. So a receipt that is deleted in between counts as missed,
-        // not as never written.
+        // Reread the user's row after the receipts, so that a concurrently deleted receipt counts
+        // as missed rather than as never written.
         let user = self.user(name)?.unwrap_or_default();
         let acked = user.devices.iter().map(|device| device.receipt_revision);
         let deleted_up_to = user.dropped_revision.max(acked.min().unwrap_or(0));
@@ -139,7 +142,8 @@ impl Reader<'_> {
             0
         };
         receipts.retain(|receipt| receipt.revision > missed_up_to);
-        // A recovery has lost receipts between those before and those after `lost_revision`. The ones before it come alone.
+        // A recovery lost receipts at `lost_revision`. Return the receipts before that gap
+        // separately from those after it.
         if after_revision.max(missed_up_to) < user.lost_revision {
             match receipts.partition_point(|receipt| receipt.revision < user.lost_revision) {
                 0 => missed_up_to = user.lost_revision,
@@ -152,12 +156,12 @@ impl Reader<'_> {
         })
     }
 
-    /// When the oldest entry was accepted. To be cheap, this reads only the first entry of the [`OLDEST_QUEUES_MAX`]
-    /// queues that expire first. The result is exact if all messages have the same time to live. A message with a
-    /// longer time to live may be older.
+    /// Returns the time at which the oldest entry was accepted. To stay cheap, this reads only the
+    /// first entry of the [`OLDEST_QUEUES_MAX`] queues that expire first. The result is exact if
+    /// all messages have the same TTL; a message with a longer TTL may be older.
     ///
     /// # Errors
-    /// As [`Reader::applied`].
+    /// Fails if the store fails or a row is corrupt.
     pub fn oldest_accepted_ms(&self) -> Result<Option<u64>, Error> {
         let mut oldest: Option<u64> = None;
         for user in self.due_expiries(u64::MAX, OLDEST_QUEUES_MAX)? {
@@ -171,8 +175,9 @@ impl Reader<'_> {
 }
 
 impl Slice {
-    /// Removes the copies of messages that this device itself has sent, and adds their seqs to `own`, which holds lower ones. Skipped
-    /// ranges beyond all that were missed are such copies, too: they were deleted when the other devices had them.
+    /// Removes the copies of messages that this device sent and appends their seqs to `own`, which
+    /// holds only lower seqs. Skipped ranges above `missed_seq` are also such copies: they were
+    /// deleted once the other devices had acknowledged them.
     pub fn remove_own_copies(&mut self, device: DeviceId, own: &mut Vec<Range>) {
         self.entries.retain(|(seq, entry)| {
             let envelope = entry.envelope.as_ref();

@@ -1,4 +1,4 @@
-//! Continuing from an older state after a recovery or a restore.
+//! Resuming from an older state after a recovery or a restore.
 
 pub(crate) mod reconcile;
 pub(crate) mod renumber;

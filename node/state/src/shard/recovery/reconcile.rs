@@ -1,20 +1,21 @@
-//! Restores agreement between shards after a recovery or a restore.
+//! Reconciles shards with each other after a recovery or a restore.
 //!
-//! A recovered shard has forgotten its last changes, and the outbox rows that it had received. A
-//! restored cluster has states that were frozen some milliseconds apart. These are all facts that
-//! two shards hold:
+//! A recovered shard has lost its most recent changes, including the outbox rows that it had
+//! received. In a restored cluster, the shards' snapshots were taken a few milliseconds apart. The
+//! table lists all state that spans two shards:
 //!
-//! | fact | held as | repair |
+//! | state | stored in | repair |
 //! |---|---|---|
-//! | membership, group name | `MemberRow`, `GroupRow`; `MembershipRow` | A join that the member's shard has lost is repeated. Any other membership that only one side has ends, so a removal is never undone. |
-//! | presence subscription | `Contact` of both users | A subscription that only one side has ends. An open request is repeated. |
+//! | membership, group name | `MemberRow`, `GroupRow`; `MembershipRow` | A join that the member's shard lost is replayed. Any other one-sided membership is removed, so a removal is never undone. |
+//! | presence subscription | `Contact` of both users | A one-sided subscription is canceled. A pending request is resent. |
 //! | outbox position | `OutboxHead`; `InboundMark` | The source skips numbers ([`renumber`](super::renumber)). |
-//! | status of a message | the recipient's queue; the sender's receipts | Lost seqs count as expired, and devices ask again ([`lost`](super::seq_gaps)). |
-//! | recipients of a group message | `GroupReceipts`; the members' queues | None. If an entry or a receipt is lost, the message keeps one tick. |
-//! | file of a message | `Media`; the recipient's entry | None. The download fails, or the file stays until it expires. |
+//! | message status | the recipient's queue; the sender's receipts | Lost seqs count as expired, and devices query again ([`seq_gaps`](super::seq_gaps)). |
+//! | recipients of a group message | `GroupReceipts`; the members' queues | None. If an entry or a receipt is lost, the message stays *accepted*. |
+//! | file of a message | `Media`; the recipient's entry | None. The download fails, or the file remains until it expires. |
 //!
-//! For the first two, a job scans the shard's users and sends its half of each fact through the
-//! outbox. The shard that went back does so for all shards, and every other shard for that one.
+//! For the first two, a job scans the shard's users and sends its side of the state through the
+//! outbox. The rolled-back shard sends to all shards, and every other shard sends to the
+//! rolled-back one.
 
 use roost_base::types::ShardId;
 use roost_proto::storage::outbox_item::Content;
@@ -32,17 +33,18 @@ use crate::shard::groups::{management, memberships};
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// One job stops after the user with whom it has read this many rows.
+/// Row budget of one job. The job stops after the user that exhausts it.
 const STEP_ROWS: usize = 512;
 
-/// The scan pauses while this many rows wait for a shard, so that it leaves room for messages.
+/// Maximum outbox backlog for a shard. At this limit the scan pauses, to leave capacity for
+/// messages.
 const BACKLOG_ROWS_MAX: u64 = 4096;
 
-/// Length of such a pause.
+/// Delay before a paused scan resumes.
 const PAUSE_MS: u64 = 1_000;
 
-/// Schedules the comparison with all shards, in a state that is not served yet. The caller stores
-/// `sums`.
+/// Schedules reconciliation with all shards, in a state that is not being served yet. The caller
+/// stores `applied`.
 pub(crate) fn start_after_leap(txn: &mut Txn<'_>, applied: &mut Applied, leap: Leap) {
     let key = |id: JobId, txn: &Txn<'_>| Key::Job(txn.home(), id.due_ms, id.number);
     if let Some(unfinished) = applied.reconciliation {
@@ -65,8 +67,8 @@ pub(crate) fn start_after_leap(txn: &mut Txn<'_>, applied: &mut Applied, leap: L
     applied.reconciliation = Some(id);
 }
 
-/// Schedules the comparison with a recovered shard. A running scan starts again and includes it.
-/// Returns false if there is no such shard.
+/// Schedules reconciliation with a recovered shard. A scan in progress restarts and includes that
+/// shard. Returns false if the shard does not exist.
 pub(crate) fn start_for_shard(
     ctx: &mut ApplyContext<'_, '_>,
     recovered: u32,
@@ -91,7 +93,7 @@ pub(crate) fn start_for_shard(
     Ok(true)
 }
 
-/// Scans the next users. This is the work of the job `id`, which is deleted already.
+/// Runs job `id`, which has already been deleted, by scanning the next batch of users.
 pub(crate) fn run(
     ctx: &mut ApplyContext<'_, '_>,
     id: JobId,
@@ -154,8 +156,8 @@ fn next_user(ctx: &ApplyContext<'_, '_>, after: &str) -> Result<Option<(String, 
     Ok(None)
 }
 
-/// Sends a group's half of its memberships. Returns the number of rows read, or `None` if nothing
-/// was sent because of a backlog.
+/// Sends a group's side of its memberships. Returns the number of rows read, or `None` if a backlog
+/// prevented sending.
 fn check_group(
     ctx: &mut ApplyContext<'_, '_>,
     scan: &Reconciliation,
@@ -172,7 +174,7 @@ fn check_group(
     Ok(Some(group.members.len()))
 }
 
-/// As [`check_group`], for an account's half of its memberships and subscriptions.
+/// Like [`check_group`], for an account's side of its memberships and subscriptions.
 fn check_account(
     ctx: &mut ApplyContext<'_, '_>,
     scan: &Reconciliation,
@@ -210,7 +212,7 @@ fn check_account(
     Ok(Some(rows_read))
 }
 
-/// Returns a user's contacts without the names and groups that the user has given them.
+/// Loads a user's contacts without the names and groups that the user assigned to them.
 fn load_contacts(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Vec<Contact>, Error> {
     let mut contacts = Vec::new();
     for row in ctx.txn.scan(keys::contacts_of(ctx.home(), name)) {

@@ -1,34 +1,37 @@
-//! Advances all numbers that others remember, before a shard continues from an older state.
+//! Advances all externally visible counters before a shard resumes from an older state.
 //!
-//! A recovered or restored shard may lack its last commands. Devices, senders and other shards
-//! remember numbers that these commands assigned. If one were assigned again, a device would take a
-//! new message for one that it has, its sender would be told that it is delivered, and another
-//! shard would drop a new row. So each number advances by a [`Leap`]. Queues keep their
-//! incarnation: cursors, ticks and edits of what is left stay valid.
+//! A recovered or restored shard may be missing its most recent commands, but devices, senders and
+//! other shards still hold the numbers that those commands assigned. If a number were reused, a
+//! device would mistake a new message for one that it already has, the sender would see that
+//! message as delivered, and another shard would drop a new row as a duplicate. Every counter
+//! therefore advances by a [`Leap`]. Queues keep their incarnation, so cursors, receipts and edits
+//! of surviving messages stay valid.
 //!
-//! One backup can be restored several times. Each restore leaps by a random distance, so its
-//! numbers differ from those of the others, but may be lower. [`seq_gaps::is_foreign`] recognizes them.
+//! A backup can be restored more than once. Each restore leaps by a random distance, so its numbers
+//! differ from those of other restores but may be lower. [`seq_gaps::is_foreign`] detects such
+//! numbers.
 //!
-//! | number | who remembers it | after a recovery |
+//! | number | held by | after a recovery |
 //! |---|---|---|
-//! | `User.next_seq`: places in a queue or group | cursors of devices; senders; queues with messages of the group | continues ahead. The gap stands in `User.lost`: devices skip it, and each later watermark names it, so that senders take the messages there for expired |
-//! | `User.next_revision`: receipts | devices | continues ahead. Devices are told that receipts up to `User.lost_revision` are missing, and ask for the status of their messages |
-//! | `User.next_device` | devices; ids and chains of messages, in all shards | continues ahead |
-//! | `User.incarnation`, and the first numbers of accounts and groups | as above | those that are created later begin ahead (`Applied.skipped_numbers`) |
-//! | `GroupRow.next_member` | the shards of members | continues ahead. It is the upper part of a member's number; the lower part is a place in sets of [`group_ticks`](crate::shard::groups::group_receipts) |
-//! | `OutboxHead.next_number` | `InboundMark` of the destination | continues ahead, for every destination |
-//! | `Applied.next_job` | workers that send text messages and wake devices | continues ahead |
-//! | positions in chains | clients, which choose them | stays. A client that is ahead begins a new chain |
-//! | `InboundMark`, `Membership`, `MemberRow.since`, `Envelope.place` and `Envelope.member` of messages | other shards, which have given these numbers | stays |
-//! | `ItemRow.number`, `DedupSegment.part`, `Applied.sweep` | nobody outside the shard | stays |
-//! | ids of messages, files, groups and requests | clients, which draw them | stays |
+//! | `User.next_seq`: seqs in a queue or group | device cursors; senders; queues with messages of the group | advances. The gap is recorded in `User.lost`: devices skip it, and every later watermark lists it, so that senders treat those messages as expired |
+//! | `User.next_revision`: receipts | devices | advances. Devices are notified that receipts up to `User.lost_revision` are missing, and query the status of their messages |
+//! | `User.next_device` | devices; dedup entries and producers in all shards | advances |
+//! | `User.incarnation`, and the initial numbers of accounts and groups | as above | accounts and groups created later start higher (`Applied.skipped_numbers`) |
+//! | `GroupRow.next_member` | the members' shards | advances. It forms the high bits of a member's number; the low bits are a slot in the sets of [`group_receipts`](crate::shard::groups::group_receipts) |
+//! | `OutboxHead.next_number` | `InboundMark` of the destination | advances for every destination |
+//! | `Applied.next_job` | workers that send SMS and push notifications | advances |
+//! | producer positions | clients, which choose them | unchanged. A client that is ahead starts over with a new producer id |
+//! | `InboundMark`, `Membership`, `MemberRow.since`, `Envelope.message_ref` and `Envelope.member` | other shards, which assigned them | unchanged |
+//! | `ItemRow.number`, `DedupSegment.segment`, `Applied.sweep` | only this shard | unchanged |
+//! | ids of messages, files, groups and requests | clients, which generate them | unchanged |
 //!
-//! Terms of leadership, in the epochs of sessions, continue ahead in `raft`. The shard "meta" has a function of its
-//! own ([`MetaShard`](crate::meta::MetaShard)).
+//! Raft terms, which appear in session epochs, are advanced in `raft`. The meta shard has its own
+//! function ([`MetaShard`](crate::meta::MetaShard)).
 //!
-//! What other shards had sent to the lost replicas is lost, too, once it was deleted there: messages of groups, copies and receipts. A
-//! *delivered* receipt that waits in the outbox may be taken for an older one and dropped; the next
-//! one covers it. Facts that two shards hold are compared afterwards ([`reconcile`]).
+//! Group messages, copies and receipts that other shards sent to the lost replicas are also lost
+//! once the source has deleted them. A *delivered* receipt that is pending in the outbox may be
+//! mistaken for an older one and dropped; the next one covers it. State that spans two shards is
+//! reconciled afterward ([`reconcile`]).
 
 use roost_base::types::ShardId;
 use roost_proto::storage::{Applied, GroupRow, OutboxHead, User};
@@ -39,10 +42,11 @@ use crate::shard::engine::txn::Txn;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// How many users one step renumbers.
+/// Maximum number of users that one step renumbers.
 const STEP_USERS_MAX: usize = 4096;
 
-/// Renumbers the next users after `after`, and at the start all that belongs to no user. Returns the last user; `None` at the end.
+/// Renumbers the next batch of users after `after`. The first call also advances the shard-wide
+/// counters. Returns the last user, or `None` when done.
 pub(crate) fn renumber_batch(
     txn: &mut Txn<'_>,
     shards: u32,
@@ -74,7 +78,7 @@ pub(crate) fn renumber_batch(
     Ok(last.filter(|_| is_full))
 }
 
-/// The numbers of the shard itself.
+/// Advances the shard-wide counters.
 fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Error> {
     let (home, distance) = (txn.home(), leap.distance);
     let key = Key::Applied(home);

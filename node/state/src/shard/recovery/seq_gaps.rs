@@ -1,8 +1,8 @@
-//! The numbers that a recovery or a restore has skipped ([`renumber`](super::renumber)).
+//! Gaps that a recovery or a restore leaves in a queue's seqs ([`renumber`](super::renumber)).
 //!
-//! A seq in `User.lost` was never assigned, or was assigned in a history that this shard no longer
-//! has. Code that counts messages by their seqs calls [`rank`] and [`at`], so that a skipped range
-//! counts as nothing.
+//! A seq in `User.lost` was either never assigned or assigned in a history that this shard no
+//! longer has. Code that counts messages by seq uses [`rank`] and [`seq_at_rank`], which ignore
+//! skipped ranges.
 
 use roost_proto::storage::User;
 use roost_proto::v1::{Cursor, Range};
@@ -11,16 +11,16 @@ use roost_proto::v1::{Cursor, Range};
 /// state and its loss.
 pub const LEAP_DISTANCE_MIN: u64 = 1 << 32;
 
-/// The place of a message that was dropped because the recipient has blocked the sender. It is
-/// beyond every real seq, so no receipt covers it, also after the sender is unblocked. JavaScript
-/// clients can still represent it exactly.
+/// Seq reported for a message that was dropped because the recipient blocked the sender. It exceeds
+/// every real seq, so no receipt covers it, even after the sender is unblocked. JavaScript clients
+/// can still represent it exactly.
 pub const DROPPED_SEQ: u64 = (1 << 53) - 1;
 
-/// Maximum sum of all leaps of a shard, about 1,000 restores in a row. JavaScript clients represent
-/// seqs below 2^53 exactly, and device numbers must fit into 32 bits.
+/// Maximum sum of a shard's leaps, enough for about 1,000 consecutive restores. JavaScript clients
+/// represent only seqs below 2^53 exactly, and device numbers must fit in 32 bits.
 pub const SKIPPED_MAX: u64 = 1 << 51;
 
-/// Minimum distance of a restore, beyond what the first recoveries of the old cluster skip.
+/// Minimum distance of a restore. It exceeds what the old cluster's first recoveries skip.
 const RESTORE_DISTANCE_MIN: u64 = 1 << 36;
 
 /// Size of the interval from which a restore picks its distance.
@@ -28,25 +28,25 @@ const RESTORE_DISTANCE_SPAN: u64 = 1 << 42;
 
 /// Number of seqs at each end of a skipped range that belong to this queue's history. The first
 /// ones continue the entries before the range; a device that was further ahead receives those
-/// entries again. The last one is the cursor of a device that was told of the gap.
+/// entries again. The last one is the cursor of a device that was notified of the gap.
 const MARGIN_SEQS: u64 = 1 << 20;
 
-/// Maximum number of ranges per user. Beyond it, two adjacent ranges are merged, or the oldest is
-/// forgotten: a watermark then also covers the messages that were lost there.
+/// Maximum number of skipped ranges per user. Beyond it, two adjacent ranges are merged or the
+/// oldest is dropped, in which case watermarks also cover the messages lost in that range.
 const RANGES_MAX: usize = 16;
 
-/// How far the numbers of a shard advance before it continues from an older state.
+/// The amount by which a shard's counters advance before it resumes from an older state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leap {
-    /// Count of skipped numbers; at least [`AHEAD`].
+    /// Number of values skipped; at least [`LEAP_DISTANCE_MIN`].
     pub distance: u64,
-    /// Whether only this shard went back, so that the other shards must be notified.
+    /// Whether only this shard was rolled back, in which case the other shards must be notified.
     pub is_recovery: bool,
 }
 
 impl Leap {
-    /// Returns the leap for a shard of which the cluster has recorded `earlier` recoveries. Each
-    /// leap is longer than the last, because the surviving replica may predate the last one.
+    /// Returns the leap for a shard with `prior_recoveries` recorded recoveries. Each leap is
+    /// longer than the previous one, because the surviving replica may predate that leap.
     #[must_use]
     pub fn recovery(prior_recoveries: usize) -> Self {
         Self {
@@ -67,13 +67,13 @@ impl Leap {
         }
     }
 
-    /// Returns the count of skipped device numbers, which have only 32 bits.
+    /// Returns the distance for device numbers, which have only 32 bits.
     pub(crate) fn device_distance(self) -> u32 {
         u32::try_from((1 << 16) + (self.distance >> 20)).unwrap_or(u32::MAX)
     }
 }
 
-/// Advances the numbers of a user or a group.
+/// Advances the counters of a user or group.
 pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
     let (first, last) = (user.next_seq, user.next_seq + leap.distance - 1);
     let marks = [
@@ -82,7 +82,7 @@ pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
         &mut user.delivered_seq,
         &mut user.reported_seq,
     ];
-    // What is complete up to the end of the queue stays so.
+    // Marks that were at the end of the queue stay at the end.
     for mark in marks.into_iter().filter(|mark| **mark == first - 1) {
         *mark = last;
     }
@@ -96,7 +96,8 @@ pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
     }
     user.next_seq = last + 1;
     user.next_device = user.next_device.saturating_add(leap.device_distance());
-    // Of two gaps among the receipts only the later one is kept. Up to the earlier one, all receipts count as missing.
+    // Only the latest gap in the receipt revisions is tracked. All receipts up to the previous gap
+    // count as missed.
     user.dropped_revision = user.dropped_revision.max(user.lost_revision);
     user.next_revision += leap.distance;
     user.lost_revision = user.next_revision - 1;
@@ -105,8 +106,8 @@ pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
 /// Returns whether `seq` was assigned after a leap that this queue did not make, for example in
 /// another restore of the same backup.
 ///
-/// Such a seq does not tell where the two histories diverged, so it must not acknowledge anything.
-/// `lost` is `User.lost`, and `newest_seq` the last seq that the queue has assigned or skipped.
+/// Such a seq does not show where the two histories diverged, so it must not acknowledge anything.
+/// `lost` is `User.lost`, and `newest_seq` is the last seq that the queue assigned or skipped.
 #[must_use]
 pub fn is_foreign(lost: &[Range], newest_seq: u64, seq: u64) -> bool {
     let is_inside =
@@ -114,7 +115,7 @@ pub fn is_foreign(lost: &[Range], newest_seq: u64, seq: u64) -> bool {
     seq >= newest_seq + LEAP_DISTANCE_MIN / 2 || lost.iter().any(is_inside)
 }
 
-/// Whether a place was lost: no message is there now, or will be.
+/// Whether a message ref was lost, meaning that it has no message and never will.
 pub(crate) fn is_lost(user: &User, message_ref: Cursor) -> bool {
     let is_skipped = |range: &Range| (range.first..=range.last).contains(&message_ref.seq);
     if message_ref.incarnation == user.incarnation {
@@ -122,12 +123,12 @@ pub(crate) fn is_lost(user: &User, message_ref: Cursor) -> bool {
             && message_ref.seq >= user.next_seq + LEAP_DISTANCE_MIN / 2;
         is_beyond || user.lost.iter().any(is_skipped)
     } else {
-        // The account had been created again after the state that is left.
+        // The account was recreated after the surviving state.
         message_ref.incarnation > user.incarnation
     }
 }
 
-/// How many of the seqs up to this one were not skipped.
+/// Returns the number of seqs up to and including `seq` that were not skipped.
 pub(crate) fn rank(user: &User, seq: u64) -> u64 {
     let lost = user.lost.iter().filter(|range| range.first <= seq);
     seq - lost
@@ -135,7 +136,7 @@ pub(crate) fn rank(user: &User, seq: u64) -> u64 {
         .sum::<u64>()
 }
 
-/// The seq of this rank.
+/// Returns the seq with this rank; the inverse of [`rank`].
 pub(crate) fn seq_at_rank(user: &User, rank: u64) -> u64 {
     user.lost.iter().fold(rank, |seq, range| {
         if seq >= range.first {

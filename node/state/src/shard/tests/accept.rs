@@ -1,4 +1,4 @@
-//! Which messages are accepted: ids, chains, and how long they are remembered.
+//! Message acceptance: deduplication, producer positions and the dedup window.
 
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{LookUp, Send, SendItem, SweepIds, outcome};
@@ -28,7 +28,8 @@ fn duplicate_id_returns_current_status() {
     assert_eq!(shard.seqs("bob"), [0; 0]);
 }
 
-/// Regression test: a client asked with an empty body, and after the id was forgotten that was accepted as a message.
+/// Regression test: a status query with an empty body was accepted as a message once its dedup
+/// entry was gone.
 #[test]
 fn status_query_is_never_accepted_as_message() {
     let mut shard = Shard::new();
@@ -118,8 +119,8 @@ fn final_rejection_consumes_position_and_is_recorded() {
     );
 }
 
-/// Regression test: an invitation to a user without an account was rejected, and stayed rejected under its id after the
-/// account was created.
+/// Regression test: an invitation to a user without an account was rejected, and retries with the
+/// same id were still rejected after the account was created.
 #[test]
 fn retry_succeeds_once_recipient_account_exists() {
     let mut shard = Shard::new();
@@ -147,8 +148,8 @@ fn retry_succeeds_once_recipient_account_exists() {
     assert_eq!(shard.seqs("carol"), [1]);
 }
 
-/// A client that has lost an answer sends the id again, possibly in a new chain. The message after it must still be at
-/// the next position.
+/// A client that missed a response resends the id, possibly with a new producer id. The following
+/// message must still be accepted at the next position.
 #[test]
 fn duplicate_id_consumes_position_of_new_producer() {
     let mut shard = Shard::new();
@@ -221,17 +222,17 @@ fn rejects_retry_after_dedup_window() {
         let retry = shard.send_one("alice", "bob", item(1));
         match days {
             ..=7 => assert_eq!(retry, Ok(Status::Accepted)),
-            // The first retry is rejected because of its age, in a new chain. Then that rejection is stored, until it is
-            // forgotten.
+            // The first retry starts a new producer and is rejected as too old. That rejection is
+            // then recorded until it is swept.
             _ => assert_eq!(retry, Err(Code::IdTooOld)),
         }
     }
     assert_eq!(shard.seqs("bob"), [1]);
 }
 
-/// The clocks of most nodes were a day ahead for a while. Shard time still is, but clients get the right time again. A
-/// client that still has the wrong time is rejected with `CLOCK_AHEAD`, and ids are kept for a whole window of the
-/// clients' time.
+/// Most nodes' clocks were a day ahead for a while. Shard time still is, but clients are given the
+/// correct time again. A client that still uses the wrong time is rejected with `CLOCK_AHEAD`, and
+/// ids are retained for a full window in client time.
 #[test]
 fn id_age_uses_time_reported_to_clients() {
     let mut shard = Shard::new();
@@ -262,8 +263,8 @@ fn id_age_uses_time_reported_to_clients() {
     assert_eq!(shard.seqs("bob"), [1, 2]);
 }
 
-/// Regression test: a device that had sent a million messages in a week got `OVERLOADED` until the oldest were a week
-/// old.
+/// Regression test: a device that sent a million messages in a week got `OVERLOADED` until the
+/// oldest were a week old.
 #[test]
 fn dedup_eviction_neither_blocks_sender_nor_admits_duplicates() {
     let mut shard = Shard::new();
@@ -277,7 +278,8 @@ fn dedup_eviction_neither_blocks_sender_nor_admits_duplicates() {
         assert_eq!(shard.send_one("alice", "bob", nth(n)), Ok(Status::Accepted));
     }
     assert!(shard.rows().len() < 100 + 16 + 12, "few ids are kept");
-    // Send each message again, the last ones first, like a client that has lost its chain and the answers.
+    // Resend every message, newest first, like a client that lost its producer id and the
+    // responses.
     for n in (1..=100).rev() {
         let retry = SendItem {
             producer_id: 1 + n,
@@ -314,7 +316,7 @@ fn sweep_deletes_rows_of_inactive_senders() {
     shard.now_ms += 9 * DAY_MS;
     assert_eq!(shard.execute(Command::SweepIds(SweepIds {})), Ok(true));
     assert_eq!(shard.execute(Command::SweepIds(SweepIds {})), Ok(false));
-    // The outbox head, the inbound mark, and Alice's receipt with its index stay.
+    // The outbox head, the inbound mark, and Alice's receipt and its index remain.
     assert_eq!(shard.rows().len(), before + 4);
 }
 
@@ -349,8 +351,8 @@ fn evicts_least_recently_used_producer() {
     );
 }
 
-/// Regression test: a sender was offline for longer than its ids are remembered. If the *expired* receipt had been
-/// deleted for lack of room, the sender could not learn that its message had expired.
+/// Regression test: a sender was offline for longer than the dedup window. If the *expired* receipt
+/// had been evicted, the sender could not find out that the message had expired.
 #[test]
 fn expiry_restarts_dedup_window() {
     let mut shard = Shard::new();
@@ -362,7 +364,7 @@ fn expiry_restarts_dedup_window() {
     );
     shard.now_ms += 9 * DAY_MS;
     shard.sweep();
-    // A retry that is rejected before the message expires must not hide the later answer.
+    // A retry that is rejected before the message expires must not mask the later status.
     let early_retry = SendItem {
         producer_id: 9,
         ..old.clone()
@@ -375,7 +377,7 @@ fn expiry_restarts_dedup_window() {
     assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
     shard.now_ms += 6 * DAY_MS;
     shard.sweep();
-    // The client has lost its chain and everything else, so it asks in a new chain.
+    // The client has lost all of its state, so it retries with a new producer id.
     old.producer_id = 2;
     assert_eq!(
         shard.send_one("alice", "bob", old.clone()),
@@ -420,7 +422,8 @@ fn rejects_invalid_input_without_panicking() {
     );
 }
 
-/// Goal: a user whose lookup budget is spent goes on writing to friends, and learns nothing else.
+/// A user who has exhausted the lookup budget can still message known recipients, but cannot
+/// discover other accounts.
 #[test]
 fn restricted_user_can_message_only_known_recipients() {
     let mut shard = Shard::new();
@@ -429,7 +432,7 @@ fn restricted_user_can_message_only_known_recipients() {
         shard.send_one("alice", "bob", item(1)),
         Ok(Status::Accepted)
     );
-    // Regression: any final answer, which costs nothing, made its recipient a known one.
+    // Regression: any final response, which is free, marked its recipient as known.
     let mut too_large = item(1);
     too_large.set_rejection(Code::TooLarge);
     assert_eq!(
@@ -454,7 +457,7 @@ fn restricted_user_can_message_only_known_recipients() {
     );
 }
 
-/// Charges Alice for these peers twice, as after a lost response. Returns the advised delay.
+/// Charges Alice for these peers twice, as if the first response was lost. Returns the retry delay.
 fn charge_lookup(shard: &mut Shard, peers: std::ops::Range<u64>, has_happened: bool) -> u64 {
     let lookup = Command::LookUp(LookUp {
         user: "alice".into(),
@@ -469,7 +472,7 @@ fn charge_lookup(shard: &mut Shard, peers: std::ops::Range<u64>, has_happened: b
     }
 }
 
-/// Goal: a user learns about 2,100 users at once and 100 an hour, and pays for each of them once.
+/// A user can look up 2,100 users in a burst and 100 per hour, and is charged once per user.
 #[test]
 fn lookups_are_rate_limited() {
     const HOUR_MS: u64 = 3_600_000;

@@ -1,4 +1,4 @@
-//! The users, groups and services of an app.
+//! App users, app groups and service accounts.
 
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
@@ -12,7 +12,7 @@ use crate::testing::harness::*;
 const ANN: &str = "user.ann";
 const TEAM: &str = "group.app.team";
 
-/// Ann logs in with a token that was made at noon, and gets a device.
+/// Logs Ann in with a token issued at noon. Returns her device number.
 fn log_in(shard: &mut Shard, token: u8, key: u8) -> Result<u32, Code> {
     let device = TokenDevice {
         name: format!("browser-{key}"),
@@ -52,7 +52,7 @@ fn webhook(url: &str) -> Change {
     })
 }
 
-/// The planned calls of webhooks, each with its failures.
+/// Returns the scheduled webhook calls with their failure counts.
 fn webhook_jobs(shard: &Shard) -> Vec<(JobId, u32)> {
     let jobs = shard
         .reader()
@@ -157,7 +157,8 @@ fn only_service_accounts_manage_app_groups() {
     assert_eq!(shard.execute(by_alice), Err(Code::Forbidden));
 }
 
-/// Goal: a message that comes at any moment of a call gets a call, and no job is left when the queue is empty.
+/// A message that arrives at any point during a call triggers a call, and no job remains once the
+/// queue is empty.
 #[test]
 fn webhook_has_one_job_while_entries_are_pending() {
     let mut shard = Shard::new();
@@ -185,7 +186,7 @@ fn webhook_has_one_job_while_entries_are_pending() {
         panic!("one call for the second message");
     };
     assert_eq!(next.due_ms, NOON_MS);
-    // The node has died after its acknowledgement.
+    // The node crashes after acknowledging.
     assert_eq!(shard.ack("bot", 1, 2), Ok((2, false)));
     shard.run_jobs();
     assert_eq!(webhook_jobs(&shard), []);

@@ -1,4 +1,4 @@
-//! Contact lists: who sees when the other one is online.
+//! Contact lists and presence subscriptions.
 
 use proptest::prelude::*;
 use prost::Message as _;
@@ -40,7 +40,7 @@ fn contact(shard: &Shard, user: &str, peer: &str) -> Contact {
     shard.reader().contact(user, peer).unwrap().unwrap()
 }
 
-/// What Bob's devices were told that Alice has said.
+/// Returns Alice's subscription actions, as reported to Bob's devices.
 fn notices_to_bob(shard: &Shard) -> Vec<Subscription> {
     let slice = shard.reader().entries("bob", 1, 99, u64::MAX).unwrap();
     let notices = slice.entries.into_iter().map(|(_, entry)| {
@@ -106,7 +106,8 @@ fn users_subscribe_to_each_other() {
     assert_eq!((row.contacts, row.subscription_requests), (0, 0));
 }
 
-/// A new account of somebody who saw the other one before asks again, and needs no second answer.
+/// If a former subscriber recreates their account and subscribes again, no second approval is
+/// needed.
 #[test]
 fn recreated_account_is_approved_automatically() {
     let mut shard = Shard::new();
@@ -151,7 +152,8 @@ fn blocked_user_cannot_subscribe() {
     }
 }
 
-/// Regression: a stranger filled the queue of somebody who was away with notices, and messages of friends were rejected.
+/// Regression test: a stranger filled an offline user's queue with notices, and messages from
+/// contacts were rejected.
 #[test]
 fn notices_from_others_leave_space_for_messages() {
     let mut shard = Shard::new();
@@ -191,8 +193,8 @@ fn sets_and_clears_profile() {
 }
 
 proptest! {
-    /// Goal: two people never disagree about who sees whom, and the counts of the entries are right. Method: random words and
-    /// changes of both, each heard before the next.
+    /// Two users always agree on their subscriptions, and the contact counters are correct. Each
+    /// random change is relayed before the next one.
     #[test]
     fn contact_entries_of_both_users_agree(steps in prop::collection::vec((any::<bool>(), 0..6_usize), 1..30)) {
         let mut shard = Shard::new();

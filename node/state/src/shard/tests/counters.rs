@@ -1,4 +1,4 @@
-//! Commands of every kind leave rows and sums that fit together.
+//! Counters stay consistent with the rows under all kinds of commands.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,13 @@ use crate::storage::keys::{self, Key};
 use crate::storage::{Batch as Writes, Column, Read as _, Store as _, value};
 use crate::testing::harness::*;
 
-/// What rows hold, or what is counted about them.
+/// Totals that are either computed from the rows or read from the counters.
 #[derive(Debug, Default, PartialEq)]
 struct Totals {
     accounts: u64,
-    /// Number and bytes of the entries of each user.
+    /// Entry count and bytes per user.
     queues: BTreeMap<String, (u64, u64)>,
-    /// The same for the counted entries of each user and holder.
+    /// Entry count and bytes per user and holder, for entries that count toward a share.
     shares: BTreeMap<(String, UserHash), (u64, u64)>,
     read_marks: BTreeMap<String, u64>,
     blocked: BTreeMap<String, u32>,
@@ -29,17 +29,17 @@ struct Totals {
     subscription_requests: BTreeMap<String, u32>,
     groups: BTreeMap<String, u32>,
     groups_of_strangers: BTreeMap<String, u32>,
-    /// To how many groups each inviter has added a user.
+    /// Number of groups that each inviter has added a user to.
     inviters: BTreeMap<(String, UserHash), u64>,
     topics: BTreeMap<String, u32>,
-    /// Items of each topic.
+    /// Item count per topic.
     items: BTreeMap<(String, String), u32>,
     published_bytes: BTreeMap<String, u64>,
     media_bytes: BTreeMap<String, u64>,
     outbox: BTreeMap<ShardId, u64>,
 }
 
-/// Reads all rows. Returns what they hold, and what is counted.
+/// Scans all rows. Returns the actual totals and the recorded ones.
 fn compute_totals(shard: &Shard) -> (Totals, Totals) {
     let (mut actual, mut recorded) = (Totals::default(), Totals::default());
     for (key, row) in shard.rows() {
@@ -167,7 +167,7 @@ impl Totals {
 }
 
 proptest! {
-    /// Goal: each sum is that of the rows which exist, and a user without an account has no rows.
+    /// Every counter matches the existing rows, and a user without an account has no rows.
     #[test]
     fn counters_match_rows_after_random_commands(bytes in prop::collection::vec(any::<u8>(), 0..4000)) {
         let shard = Shard::empty();

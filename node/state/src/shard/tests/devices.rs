@@ -1,4 +1,4 @@
-//! Linked, removed and idle devices, blocked users, suspended accounts.
+//! Linking and removing devices, idle devices, blocking, and account suspension.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -19,7 +19,7 @@ fn create_link(by_device: u32, code: &'static str) -> Command {
     })
 }
 
-/// Adds a device of Bob's with a code.
+/// Builds a command that adds a device to Bob's account with a link code.
 fn link(name: &'static str, code: &'static str) -> AddDevice {
     AddDevice {
         user: "bob".into(),
@@ -56,7 +56,7 @@ fn touch_device(device: u32) -> Command {
     })
 }
 
-/// Bob's notices: the seq, and the device that was added or removed.
+/// Returns Bob's notices as (seq, event, device name).
 fn notices(shard: &Shard) -> Vec<(u64, &'static str, String)> {
     let slice = shard.reader().entries("bob", 1, 99, u64::MAX).unwrap();
     let notices = slice.entries.into_iter().filter_map(|(seq, entry)| {
@@ -112,7 +112,7 @@ fn link_code_adds_one_device_and_notifies_others() {
     );
 }
 
-/// Regression: a removed device could come back with a code that it had got before.
+/// Regression test: a removed device could relink with a code that it had obtained earlier.
 #[test]
 fn removing_device_revokes_link_code() {
     let mut shard = Shard::new();
@@ -123,7 +123,7 @@ fn removing_device_revokes_link_code() {
     assert_eq!(result, Err(Code::WrongPin));
 }
 
-/// Goal: a notice that an older device has not read yet holds back no tick, and nobody gets receipts for it.
+/// A notice that an older device has not read yet delays no receipts and generates none.
 #[test]
 fn notice_neither_gets_nor_delays_receipts() {
     let mut shard = Shard::new();
@@ -237,7 +237,7 @@ fn removes_idle_devices_except_last_one() {
     assert_eq!(run(&mut shard), 1);
     assert_eq!(names(&shard), ["laptop"], "seen last");
     assert_eq!(shard.effects.closed_sessions.len(), 2);
-    // The notices are for the device that is left.
+    // The remaining device receives the notices.
     let removed = ["phone", "tv"].map(str::to_owned);
     let notified: Vec<_> = notices(&shard).into_iter().map(|notice| notice.2).collect();
     assert_eq!(notified, removed);
@@ -245,7 +245,7 @@ fn removes_idle_devices_except_last_one() {
     assert_eq!(run(&mut shard), 0, "one device needs no job");
 }
 
-/// The gap is an outage, the age of a restored backup, or a jump of the clock.
+/// The time gap represents an outage, the age of a restored backup, or a clock jump.
 #[test]
 fn downtime_does_not_count_as_idle_time() {
     let mut shard = Shard::new();
@@ -294,7 +294,7 @@ fn message_from_blocked_sender_stays_accepted_forever() {
         shard.send_one("alice", "bob", item(2)),
         Ok(Status::Accepted)
     );
-    // Not even a new account of Bob's changes that.
+    // This holds even after Bob's account is recreated.
     assert_eq!(shard.execute(remove_account("bob")), Ok(false));
     shard.add("bob", "phone");
     assert_eq!(

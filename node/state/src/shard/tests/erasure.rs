@@ -1,4 +1,4 @@
-//! An erased account leaves a keyed hash of its user id and nothing else.
+//! An erased account leaves only a keyed hash of its user id.
 
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{FormerAccount, Trim};
@@ -9,8 +9,8 @@ use crate::storage::{Column, value};
 use crate::testing::erasure::{ANN, contains_ann, fetch_remaining, remove_ann};
 use crate::testing::harness::*;
 
-/// Goal: after the removal, only messages and receipts that Bob has not fetched name Ann. Method: search all keys and values,
-/// before and after Bob fetches them.
+/// After the removal, Ann's id appears only in the messages and receipts that Bob has not fetched.
+/// Searches all keys and values before and after Bob fetches them.
 #[test]
 fn erased_user_appears_only_in_undelivered_items() {
     let mut shard = Shard::empty();
@@ -41,8 +41,8 @@ fn erased_user_appears_only_in_undelivered_items() {
     assert!(former_account.next_revision > 1);
 }
 
-/// Goal: a removal that takes several steps ends in the same way, and the next account continues from the numbers of the last
-/// one. Method: the receipts of many messages have no room in the outbox at first.
+/// A removal that takes several steps has the same result, and a recreated account continues from
+/// the previous account's numbers. A full outbox delays the removal's receipts.
 #[test]
 fn multi_step_removal_ends_in_erasure() {
     let mut shard = Shard::new();

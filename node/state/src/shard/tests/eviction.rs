@@ -1,11 +1,11 @@
-//! How much of a queue a sender may fill, and which entries are evicted when it is full.
+//! Per-sender queue shares, and eviction from full queues.
 
 use roost_proto::storage::SendItem;
 use roost_proto::v1::{Code, Range, Status};
 
 use crate::testing::harness::*;
 
-/// A queue of 100 entries, and one more sender.
+/// Returns a shard with a queue limit of 100 entries and an additional sender.
 fn small_shard() -> Shard {
     let mut shard = Shard::new();
     shard.limits.queue_entries_max = 100;
@@ -13,7 +13,7 @@ fn small_shard() -> Shard {
     shard
 }
 
-/// Sends messages until one is rejected. Returns the position of that message, and the reason.
+/// Sends messages until one is rejected. Returns its position and the error code.
 fn flood(shard: &mut Shard, from: &str, first: u64) -> (u64, Code) {
     let sent = (first..first + 1000).map(|n| (n, shard.send_one(from, "bob", item(n))));
     let mut rejected = sent.filter_map(|(n, response)| Some((n, response.err()?)));
@@ -31,7 +31,7 @@ fn one_sender_cannot_fill_queue() {
         shard.send_one("carol", "bob", item(1)),
         Ok(Status::Accepted)
     );
-    // The rejection is final and has taken its position. When the recipient acknowledges entries, there is room for more.
+    // The rejection is final and consumes its position. Acks from the recipient free up space.
     assert_eq!(
         shard.send_one("alice", "bob", item(rejected)),
         Err(Code::SenderQuota)
@@ -43,7 +43,7 @@ fn one_sender_cannot_fill_queue() {
     );
 }
 
-/// All devices of a sender have one share.
+/// All of a sender's devices count toward the same share.
 #[test]
 fn extra_devices_do_not_increase_share() {
     let mut shard = small_shard();
@@ -77,7 +77,7 @@ fn share_also_limits_bytes() {
     );
 }
 
-/// Regression test: a device that never connected stopped all messages to its user.
+/// Regression test: a device that never connected blocked all messages to its user.
 #[test]
 fn evicts_delivered_entries_for_new_messages() {
     let mut shard = small_shard();
@@ -96,7 +96,7 @@ fn evicts_delivered_entries_for_new_messages() {
         Ok(Status::Delivered)
     );
 
-    // The tablet learns which range it has missed, and gets the rest.
+    // The tablet sees which range it missed and receives the rest.
     let slice = shard.reader().entries("bob", 1, 200, u64::MAX).unwrap();
     let first = slice.entries[0].0;
     assert_eq!(

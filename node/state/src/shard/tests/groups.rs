@@ -1,4 +1,4 @@
-//! Groups: who gets their messages, in which order, and who may change them.
+//! Groups: delivery, ordering and permissions.
 
 use prost::Message as _;
 use roost_base::types::ShardId;
@@ -20,7 +20,8 @@ use crate::storage::keys::Key;
 use crate::storage::{Batch as Writes, Column, Store as _, value};
 use crate::testing::harness::*;
 
-/// Alice has created a group with Bob and Carol; Dave has an account.
+/// Returns a shard on which Alice has created a group with Bob and Carol. Dave has an account but
+/// is not a member.
 fn shard() -> Shard {
     let mut shard = Shard::new();
     shard.add("carol", "phone");
@@ -84,7 +85,7 @@ fn queue(shard: &Shard, user: &str) -> Vec<Envelope> {
     envelopes.flatten().collect()
 }
 
-/// The ids and senders of the group's messages, and their places in it.
+/// Returns the id, sender and group seq of each group message in a user's queue.
 fn messages(shard: &Shard, user: &str) -> Vec<(String, String, u64)> {
     let queue = queue(shard, user).into_iter();
     let messages = queue.filter(|it| it.group == GROUP && it.kind() != Kind::Notice);
@@ -122,7 +123,7 @@ fn other_members_receive_each_message_once_in_order() {
         Ok(Status::Accepted)
     );
     shard.relay_outbox();
-    // Places 1 and 2 hold two notices: a user was invited, and a user has joined.
+    // Seqs 1 and 2 are notices: one for the invitation and one for the join.
     let message = |from: &str, id: &str, seq| (id.to_owned(), from.to_owned(), seq);
     let [first, second, third] = [
         message("alice", "m1", 3),
@@ -177,7 +178,8 @@ fn changes_notify_members_and_update_memberships() {
     assert_eq!(messages(&shard, "carol").len(), 1);
 }
 
-/// Goal: a message that comes before the answer of the new member's shard reaches the new member, behind the notice about the group.
+/// A message sent before the new member's shard has responded still reaches that member, after the
+/// group notice.
 #[test]
 fn new_member_receives_messages_sent_while_join_is_pending() {
     let mut shard = shard();
@@ -190,8 +192,8 @@ fn new_member_receives_messages_sent_while_join_is_pending() {
     assert_eq!(kinds, [Kind::Notice, Kind::Text]);
 }
 
-/// Goal: users without an account cost as much as they are, not its square, and the members hear nothing of them. Method: the bytes that
-/// the shards tell each other, for many of them and for four times as many.
+/// The cost of adding users without an account is linear rather than quadratic, and members are not
+/// notified of them. Compares the inter-shard bytes for n and 4n such users.
 #[test]
 fn cost_of_adding_unknown_users_is_linear() {
     let cost = |count: usize| {
@@ -222,7 +224,7 @@ fn cost_of_adding_unknown_users_is_linear() {
     assert!(many < 5 * few, "{few} and {many} bytes");
 }
 
-/// Goal: a shard that does not answer does not keep the others from being told who has joined.
+/// An unresponsive shard does not prevent the other members from being notified of joins.
 #[test]
 fn joins_are_announced_despite_unresponsive_shard() {
     let mut shard = shard();
@@ -247,7 +249,8 @@ fn joins_are_announced_despite_unresponsive_shard() {
     assert!(is_notified(&shard));
 }
 
-/// The last owner may leave: the oldest administrator or member takes over. A group without members is erased.
+/// The last owner may leave, and the oldest administrator or member then takes over. An empty group
+/// is erased.
 #[test]
 fn roles_restrict_changes_but_anyone_may_leave() {
     let mut shard = shard();
@@ -305,7 +308,7 @@ fn invite_code_is_valid_until_member_is_removed() {
         members(&shard).last(),
         Some(&member("dave", GroupRole::Member))
     );
-    // The code goes on while members leave by themselves, and ends when one is removed.
+    // The code stays valid when members leave voluntarily, and is revoked when one is removed.
     assert_eq!(shard.execute(change("dave", &[], &["dave"])), Ok(false));
     assert_eq!(shard.execute(join("dave", "second")), Ok(false));
     assert_eq!(shard.execute(change("alice", &[], &["dave"])), Ok(false));
@@ -313,7 +316,8 @@ fn invite_code_is_valid_until_member_is_removed() {
     assert_eq!(shard.execute(rejoin), Err(Code::NotFound));
 }
 
-/// The new account may belong to another person. The group forgets the old one, and its members are told.
+/// A recreated account may belong to someone else, so the group removes the old one and notifies
+/// its members.
 #[test]
 fn erased_account_leaves_its_groups() {
     let mut shard = shard();
@@ -336,7 +340,8 @@ fn erased_account_leaves_its_groups() {
     );
 }
 
-/// Goal: nobody can be pulled into a group by somebody he has blocked, and an address without account is no member.
+/// Users cannot be added to a group by someone they have blocked, and an address without an account
+/// does not become a member.
 #[test]
 fn does_not_add_unknown_users_or_users_who_blocked_inviter() {
     let mut shard = shard();
@@ -374,7 +379,7 @@ fn only_admins_can_post_in_read_only_group() {
     );
 }
 
-/// The receipts that a sender has for its messages in the group: status and seqs.
+/// Returns a sender's receipts for their group messages as (status, first seq, last seq).
 fn group_receipts(shard: &Shard, user: &str) -> Vec<(Status, u64, u64)> {
     let receipts = shard.receipts(user).into_iter();
     let of_group = receipts.filter(|receipt| receipt.peer == GROUP);
@@ -399,7 +404,8 @@ fn read_group(shard: &mut Shard, user: &str, seq: u64) {
     shard.relay_outbox();
 }
 
-/// Goal: the sender is told when the last member has a message, and when the last one has read it, once each.
+/// The sender gets one receipt when the last member has received a message, and one when the last
+/// member has read it.
 #[test]
 fn sender_gets_receipt_once_all_members_have_message() {
     let mut shard = shard();
@@ -458,7 +464,8 @@ fn member_with_full_queue_is_reported_to_sender() {
     );
 }
 
-/// Goal: a device that was added later acknowledges a message, and what older devices still miss is not dropped from a full queue.
+/// When a newly added device acknowledges a later message, a full queue must not evict the entries
+/// that older devices have yet to receive.
 #[test]
 fn full_queue_retains_undelivered_group_messages() {
     let mut shard = shard();
@@ -480,7 +487,8 @@ fn full_queue_retains_undelivered_group_messages() {
     assert_eq!(messages(&shard, "bob").len(), 1);
 }
 
-/// A message that no device has when its time is over is gone from the queues of all members, and is never delivered to everybody.
+/// An undelivered message is removed from all members' queues when it expires, and is never
+/// reported as delivered.
 #[test]
 fn group_message_expires_after_ttl() {
     let mut shard = shard();
@@ -504,7 +512,7 @@ fn group_message_expires_after_ttl() {
     assert_eq!(group_receipts(&shard, "alice"), [(Status::Delivered, 4, 4)]);
 }
 
-/// Found by fuzzing: such a group ended at once, and was created again by a repeated command.
+/// Found by fuzzing: such a group was erased immediately and then recreated by a retried command.
 #[test]
 fn rejects_creating_group_without_owner() {
     let mut shard = Shard::new();
@@ -531,8 +539,8 @@ fn enforces_member_limit() {
     assert_eq!(members(&shard).len(), MEMBERS_MAX);
 }
 
-/// Goal: members of a shard that is out of reach keep nobody in a group, and learn of a removal later. Method: the outbox says that it is
-/// full of messages, and then that it is full of notices, too.
+/// An unreachable shard never prevents members from leaving or being removed, and is notified
+/// later. The test forges the outbox head to be full, first for messages and then also for notices.
 #[test]
 fn removing_and_leaving_succeed_with_full_outbox() {
     let mut shard = shard();
@@ -570,7 +578,7 @@ fn removing_and_leaving_succeed_with_full_outbox() {
     }
 }
 
-/// Goal: strangers cannot use up the groups to which a user may belong.
+/// Strangers cannot exhaust a user's limit of group memberships.
 #[test]
 fn one_stranger_cannot_exhaust_membership_limit() {
     let mut shard = shard();
@@ -603,7 +611,8 @@ fn one_stranger_cannot_exhaust_membership_limit() {
     assert!(add(&mut shard, "dave", "again"));
 }
 
-/// Goal: nobody waits for a member whose account has ended, before or after the message has reached its shard.
+/// Delivery does not wait for a member whose account was removed, whether before or after the
+/// message reached their shard.
 #[test]
 fn delivery_status_ignores_removed_accounts() {
     let mut shard = shard();
@@ -623,7 +632,8 @@ fn delivery_status_ignores_removed_accounts() {
     assert_eq!(group_receipts(&shard, "alice"), [(Status::Delivered, 3, 4)]);
 }
 
-/// Goal: ticks stay as small as the group, however many have come and gone, and do not mix up members who had the same place.
+/// Receipt sets stay proportional to the group size regardless of churn, and do not confuse members
+/// who used the same slot.
 #[test]
 fn new_member_reuses_slot_of_former_member() {
     let mut shard = shard();
@@ -685,7 +695,7 @@ fn receipts_expire_after_30_days_even_in_idle_group() {
     assert_eq!(jobs, [], "nothing is left to do");
 }
 
-/// Goal: no command writes to the members of a group without reporting it, so its sender pays.
+/// Every command reports its fan-out to the members, so that its sender is charged for it.
 #[test]
 fn reported_fan_out_covers_entries_and_bytes_written() {
     let mut shard = shard();

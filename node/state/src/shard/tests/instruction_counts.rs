@@ -1,4 +1,4 @@
-//! Tests whose CPU instructions are counted (docs/PERFORMANCE.md): a batch of a busy shard is applied.
+//! Instruction count benchmarks (docs/PERFORMANCE.md) that apply one batch on a busy shard.
 
 use bytes::Bytes;
 use roost_proto::storage::command::Command;
@@ -8,7 +8,7 @@ use roost_proto::v1::Status;
 use crate::testing::count_instructions;
 use crate::testing::harness::{Shard, ack, item, send_result};
 
-/// Each user sends a message to the next user, and acknowledges one.
+/// Number of users. Each sends a message to the next user and acknowledges one.
 const USERS: usize = 256;
 
 #[test]
@@ -29,7 +29,7 @@ fn apply_acks() {
     assert_eq!(shard.outbox().len(), before + USERS, "one receipt for each");
 }
 
-/// Users that have each received a message before, so that no row is the first of its table.
+/// Returns a shard whose users have each received a message, so that no table is empty.
 fn populated_shard() -> Shard {
     let mut shard = Shard::empty();
     for number in 0..USERS {

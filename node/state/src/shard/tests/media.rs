@@ -1,4 +1,4 @@
-//! Files: what the shard knows of them.
+//! File metadata in the shard.
 
 use prost::Message as _;
 use roost_proto::storage::change_media::Step;
@@ -28,7 +28,7 @@ fn begin(id: &str, size: u64) -> Command {
     )
 }
 
-/// Goal: the room that files take is counted once for each, also when commands are repeated, and small files count, too.
+/// Each file counts toward the quota once, even if commands are retried, and small files count too.
 #[test]
 fn files_count_toward_quota_until_deleted() {
     let mut shard = Shard::new();
@@ -46,7 +46,7 @@ fn files_count_toward_quota_until_deleted() {
     assert_eq!(shard.execute(begin("c", 100_000)), Ok(false));
 }
 
-/// Goal: a file is kept for its time from the end of its upload, whatever the clock of a leader says.
+/// A file is retained for its TTL from the end of its upload, regardless of the leader's clock.
 #[test]
 fn file_expires_after_ttl() {
     let mut shard = Shard::new();
@@ -65,7 +65,7 @@ fn file_expires_after_ttl() {
     assert_eq!(account, AccountRow::default(), "nothing is left to do");
 }
 
-/// Does all jobs that are due, as the leader does.
+/// Runs all due jobs, as the leader would.
 fn run_jobs(shard: &mut Shard) {
     let due = |shard: &Shard| shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
     while !due(shard).is_empty() {
@@ -74,8 +74,8 @@ fn run_jobs(shard: &mut Shard) {
     }
 }
 
-/// Goal: many files end in bounded steps, and one that comes meanwhile is not forgotten. Method: more files than one step looks at, and
-/// between the steps one that sorts before all of them.
+/// Many files expire in bounded steps, and a file added in the meantime is not missed. That file is
+/// added between two steps and sorts before all others.
 #[test]
 fn many_files_expire_in_bounded_steps() {
     const FILES: usize = 2_500;
@@ -99,7 +99,7 @@ fn many_files_expire_in_bounded_steps() {
     assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
 }
 
-/// Goal: all files are read, in pages.
+/// Paging returns every file.
 #[test]
 fn paging_returns_all_files() {
     let mut shard = Shard::new();
@@ -118,7 +118,8 @@ fn paging_returns_all_files() {
     assert_eq!(ids.len(), 1_500);
 }
 
-/// Goal: a file has one reader, and its row lists the devices that have released it. The first is the device that uploads it.
+/// A file has one reader, and its row lists the devices that have released it, starting with the
+/// uploading device.
 #[test]
 fn file_tracks_reader_and_releases() {
     let mut shard = Shard::new();
@@ -150,8 +151,8 @@ fn file_tracks_reader_and_releases() {
     );
 }
 
-/// Goal: who deletes a message deletes its file, too, whether or not the recipients have received the message. Method: Alice deletes her
-/// message to Bob, and the administrator of a group deletes hers there.
+/// Deleting a message also deletes its file, whether or not the message was delivered. Alice
+/// deletes her message to Bob, and a group administrator deletes her message to the group.
 #[test]
 fn deleting_message_deletes_its_file() {
     let mut shard = Shard::new();

@@ -1,4 +1,5 @@
-//! Tests of single behaviours, by subject. `properties` tests random sequences against `model`.
+//! Tests of individual behaviors, grouped by topic. `properties` checks random command sequences
+//! against `model`.
 #![allow(clippy::unwrap_used)]
 
 mod accept;

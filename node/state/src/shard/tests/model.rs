@@ -1,4 +1,5 @@
-//! A simple model of a shard, made of maps and sets. It has no bounds on work, no rows and no watermarks.
+//! A simple reference model of a shard, built from maps and sets. It has no work limits, rows or
+//! watermarks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use crate::testing::harness::DAY_MS;
 
 const CLOCK_SKEW_MAX_MS: u64 = 5 * 60 * 1000;
 
-/// How far numbers continue ahead after a recovery.
+/// Distance by which counters advance after a recovery.
 const LEAP_DISTANCE: u64 = 1 << 32;
 const DEVICE_LEAP_DISTANCE: u32 = (1 << 16) + (1 << 12);
 
@@ -22,9 +23,9 @@ pub(crate) struct Model {
     pub(crate) pairs: BTreeMap<(String, String, u32), PairModel>,
     segment_ids_max: u64,
     usage: BTreeMap<(String, u32), UsageModel>,
-    /// Every message ever accepted, apart from those that were lost.
+    /// Every message ever accepted, except those lost in a recovery.
     pub(crate) messages: BTreeMap<EntryRef, Message>,
-    /// How often the shard was recovered.
+    /// Number of recoveries so far.
     recoveries: u32,
 }
 
@@ -76,7 +77,7 @@ impl PairModel {
     }
 }
 
-/// The remembered ids of a sender device, counted in parts that are forgotten together.
+/// A sender device's dedup entries, counted in segments that are evicted as a whole.
 #[derive(Clone, Default)]
 struct UsageModel {
     segments: Vec<SegmentModel>,
@@ -97,7 +98,8 @@ impl UsageModel {
         self.segments.iter().any(|segment| segment.number == number)
     }
 
-    /// Forgets the oldest parts until there is room. False if the oldest part has a sending time in the future.
+    /// Evicts the oldest segments until a new id fits. Returns false if the oldest segment has a
+    /// send time in the future.
     fn evict_oldest(&mut self, limits: &Limits, now_ms: u64) -> bool {
         while self.segments.iter().map(|segment| segment.ids).sum::<u64>() >= limits.sender_ids_max
         {
@@ -110,7 +112,8 @@ impl UsageModel {
         true
     }
 
-    /// Counts an id in the newest part, and no longer in the part `before`. Returns the newest part.
+    /// Counts an id in the newest segment and removes it from segment `previous`. Returns the
+    /// newest segment's number.
     fn record_id(
         &mut self,
         ids_max: u64,
@@ -151,7 +154,8 @@ pub(crate) struct Message {
     sent_at_ms: u64,
     expires_ms: u64,
     bytes: u64,
-    /// More than an eighth of the queue was taken when the message came, so it counts in its sender's share.
+    /// Whether the message counts toward its sender's share, because the queue was more than one
+    /// eighth full when it arrived.
     counted: bool,
     pub(crate) acked: bool,
     pub(crate) expired: bool,
@@ -165,7 +169,7 @@ impl Model {
         self.segment_ids_max = (limits.sender_ids_max / 8).max(1);
     }
 
-    /// All numbers continue ahead.
+    /// Advances all counters, as a recovery does.
     pub(crate) fn renumber(&mut self) {
         self.recoveries += 1;
         for user in self.users.values_mut().filter(|user| !user.removed) {
@@ -210,7 +214,8 @@ impl Model {
                 .map_or(1, |(next, _)| *next);
         let existing = pair.ids.get(&item.id).cloned();
         if let Some((_, response)) = &existing {
-            // The message was rejected because the recipient had no account, and the account exists now.
+            // The message was rejected because the recipient had no account, but the account now
+            // exists.
             let should_retry = is_next_position && exists && *response == Err(Code::NotFound);
             if !should_retry {
                 if is_next_position {
@@ -295,7 +300,8 @@ impl Model {
         Ok(entry_ref)
     }
 
-    /// Why a queue has no room for `bytes` more bytes of a sender. `None` if there is room.
+    /// Returns the error if `bytes` more bytes from a sender do not fit in a queue, or `None` if
+    /// they fit.
     fn capacity_error(&self, limits: &Limits, from: &str, to: &str, bytes: u64) -> Option<Code> {
         let (entries, all_bytes) = (self.users[to].queue.len() as u64, self.queued_bytes(to));
         if entries + 1 > limits.queue_entries_max || all_bytes + bytes > limits.queue_bytes_max {
@@ -307,7 +313,7 @@ impl Model {
         (own_entries > 0 && is_over).then_some(Code::SenderQuota)
     }
 
-    /// Removes the oldest entry that some device has acknowledged. False if there is none.
+    /// Evicts the oldest entry that some device has acknowledged. Returns false if there is none.
     fn evict(&mut self, name: &str) -> bool {
         let first_unacked = self.first_unacked_seq(name);
         let incarnation = self.users[name].incarnation;
@@ -326,7 +332,7 @@ impl Model {
         true
     }
 
-    /// A sender's share of a queue: number of entries, and bytes.
+    /// Returns a sender's share of a queue as (entries, bytes).
     pub(crate) fn sender_share(&self, name: &str, from: &str) -> (u64, u64) {
         let own = self
             .queued_messages(name)
@@ -352,7 +358,7 @@ impl Model {
     fn status(&self, entry_ref: &EntryRef) -> Status {
         let message = &self.messages[entry_ref];
         let user = &self.users[&entry_ref.0];
-        // A read mark beyond the delivered entries waits for these.
+        // A read mark takes effect only up to the delivered entries.
         let read = user.read.get(&message.from).copied().unwrap_or(0);
         let read = read.min(self.first_unacked_seq(&entry_ref.0) - 1);
         if message.expired {
@@ -415,7 +421,7 @@ impl Model {
         Ok(())
     }
 
-    /// The first seq that no device has acknowledged and that is still there.
+    /// Returns the first queued seq that no device has acknowledged.
     fn first_unacked_seq(&self, name: &str) -> u64 {
         let Some(user) = self.users.get(name) else {
             return 1;
@@ -526,8 +532,8 @@ impl Model {
         }
     }
 
-    /// A message leaves its queue. If no device has acknowledged it, it is remembered as expired for a window that
-    /// begins now, unless its id was used for another message since.
+    /// Handles a message leaving its queue. If no device acknowledged it, it is recorded as expired
+    /// for a new dedup window, unless its id has since been reused for another message.
     fn on_entry_removed(&mut self, entry_ref: EntryRef) {
         let message = self.messages.get_mut(&entry_ref).unwrap();
         message.expired = !message.acked;
@@ -554,7 +560,7 @@ impl Model {
         ids.insert(message.id.clone(), (segment, Ok(entry_ref)));
     }
 
-    /// Deletes entries that no device needs any more.
+    /// Deletes the entries that no device still needs.
     fn trim(&mut self, name: &str) {
         let Some(user) = self.users.get_mut(name) else {
             return;

@@ -1,4 +1,5 @@
-//! Random commands are compared with the model, and replayed in batches of other sizes.
+//! Property test that checks random commands against the model and replays them with different
+//! batch sizes.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,7 @@ enum Operation {
         device: usize,
         lag: u64,
         incarnation: bool,
-        /// How many new rows the outbox has room for at that moment. `None` for no such limit.
+        /// Number of new rows that the outbox can accept at that point, or `None` for no limit.
         outbox_space: Option<u64>,
     },
     Read {
@@ -51,18 +52,18 @@ enum Operation {
     Trim,
     AdvanceTime(u64),
     Sweep,
-    /// One replica falls behind here.
+    /// One replica stops applying the log at this point.
     Snapshot,
-    /// The other replicas are lost, and the shard is recovered from this one.
+    /// The other replicas are lost, and the shard is recovered from the stale one.
     Recover,
 }
 
-/// A message to send, relative to what the model expects.
+/// A message to send, described relative to the model's state.
 #[derive(Clone, Debug)]
 struct MessageSpec {
     producer_id: u64,
     shift: i64,
-    /// The index of an id that was used before. `None` for a new id.
+    /// Index of a previously used id, or `None` for a new id.
     reused_id: Option<usize>,
     ttl_steps: u64,
     body: usize,
@@ -93,8 +94,8 @@ fn message_spec() -> impl Strategy<Value = MessageSpec> {
         )
 }
 
-/// A random operation of the first `users` users, with the first `devices` devices of each. With fewer of them, more
-/// operations are about the same messages.
+/// Generates an operation for the first `users` users and the first `devices` devices of each.
+/// Smaller values make more operations touch the same messages.
 fn op(users: usize, devices: usize) -> impl Strategy<Value = Operation> {
     let user = 0..users;
     let device = 0..devices;
@@ -123,29 +124,28 @@ fn op(users: usize, devices: usize) -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// Time moves in steps of this size. They are large enough that the rounding and postponing of expiry make no
-/// difference.
+/// Granularity of time. It is large enough that rounding and postponing expiry have no effect.
 const STEP_MS: u64 = 10_000;
 
-/// How many `Trim` commands one user needs, at most, until nothing is left or the outbox is full. Queues are far
-/// shorter than one step.
+/// Maximum number of `Trim` commands per user until trimming finishes or the outbox is full. Queues
+/// are far shorter than one trim step.
 const TRIMS_MAX: usize = 4;
 
-/// A shard, its model, the log of commands, and the receipts that the senders got.
+/// A shard, its model, the command log, and the receipts that senders received.
 struct Fixture {
     shard: Shard,
     model: Model,
     log: Vec<Proposal>,
     ids: Vec<String>,
-    /// (sender, peer, incarnation) -> ticks
+    /// Receipt state by (sender, peer, incarnation).
     receipts: ReceiptStates,
-    /// What one replica has, if it is behind.
+    /// State of the stale replica, if there is one.
     stale_replica: Option<StaleReplica>,
-    /// The state with which the log begins, after a recovery.
+    /// State at the start of the log, after a recovery.
     recovered: Option<MemoryStore>,
-    /// The message that got each place, also those that were lost.
+    /// The message assigned to each ref, including lost messages.
     assigned: BTreeMap<EntryRef, (String, u32, String)>,
-    /// The places of lost messages.
+    /// Refs of lost messages.
     lost: Vec<EntryRef>,
 }
 
@@ -157,7 +157,7 @@ struct StaleReplica {
     receipts: ReceiptStates,
 }
 
-/// A command, with the time and the limits of its batch.
+/// A command with the time and limits of its batch.
 #[derive(Clone, Debug)]
 struct Proposal {
     time_ms: u64,
@@ -211,7 +211,7 @@ impl Fixture {
         self.shard.apply_one(command)
     }
 
-    /// Applies a command like a client: sends it again if it is rejected because the outbox has too little `room`.
+    /// Applies a command and, like a client, retries it if `outbox_space` was too small.
     fn apply_with_retry(
         &mut self,
         command: Command,
@@ -232,7 +232,7 @@ impl Fixture {
         }
     }
 
-    /// Delivers the outbox rows and trims, until no user has anything left.
+    /// Forwards outbox rows and trims until no trims are pending.
     fn drain(&mut self) {
         for _ in 0..TRIMS_MAX {
             self.forward();
@@ -252,7 +252,7 @@ impl Fixture {
             .is_empty()
     }
 
-    /// Trims all users, as the leader's chores do.
+    /// Trims all users, as the leader's maintenance does.
     fn trim(&mut self) {
         for user in self.shard.reader().pending_trims(None, 9).unwrap() {
             let user = user.to_string();
@@ -284,7 +284,7 @@ impl Fixture {
 
     fn run(&mut self, op: &Operation) {
         let limits = self.shard.limits;
-        // While deletions are left over, other operations may be rejected for now. So these deletions are finished
+        // Other operations may be rejected temporarily while deletions are pending, so finish those
         // first.
         let runs_during_trim = matches!(
             op,
@@ -350,7 +350,7 @@ impl Fixture {
         }
     }
 
-    /// Continues with the replica that is behind. Phones remember what they had acknowledged, and say so.
+    /// Recovers from the stale replica. Devices then resend the acks that they had already sent.
     fn recover(&mut self) {
         let Some(stale_replica) = self.stale_replica.take() else {
             return;
@@ -502,7 +502,7 @@ impl Fixture {
                 sent_at_ms: self.shard.now_ms.saturating_add_signed(-age_ms),
                 ttl_ms: spec.ttl_steps * STEP_MS,
                 rejection: match spec.body {
-                    // The session finds this, because it checks the size of bodies.
+                    // The session sets this rejection, because it validates body sizes.
                     0 => Code::TooLarge.into(),
                     _ => Code::Unspecified.into(),
                 },
@@ -534,7 +534,8 @@ impl Fixture {
         }
     }
 
-    /// A device number of the user (99 if there is no such device), the last seq, and the incarnation.
+    /// Returns a device number of the user (99 if the device does not exist), the last seq, and the
+    /// incarnation.
     fn cursor(&self, user: &str, device: usize) -> (u32, u64, u64) {
         let Some(user) = self.model.users.get(user) else {
             return (1, 0, 1);
@@ -550,7 +551,7 @@ impl Fixture {
         }
     }
 
-    /// Delivers the outbox rows, and records the receipts as a client would.
+    /// Forwards the outbox rows and records the receipts as a client would.
     fn forward(&mut self) {
         let items = self.shard.outbox();
         let Some(number) = items.last().map(|(number, _)| *number) else {
@@ -597,7 +598,7 @@ impl Fixture {
         assert_eq!(self.shard.outbox(), []);
     }
 
-    /// Checks that senders have been told everything that they should know by now, and nothing else.
+    /// Checks that senders have received exactly the receipts that are due.
     fn check_receipts(&self) {
         for ((to, incarnation, seq), message) in &self.model.messages {
             let key = (message.from.clone(), to.clone(), *incarnation);
@@ -613,7 +614,7 @@ impl Fixture {
         }
     }
 
-    /// Checks that the state is the same as the model's, and that the rows are consistent.
+    /// Checks that the state matches the model and that the rows are consistent.
     fn check_state(&self) {
         if !self.is_trimmed() {
             return;
@@ -731,8 +732,8 @@ impl Fixture {
     }
 }
 
-/// Records a receipt as a client would. Checks that ticks never go back, and that *expired* never comes after a
-/// watermark that covers it.
+/// Records a receipt as a client would. Checks that watermarks never regress, and that *expired*
+/// never follows a watermark that covers it.
 fn record_receipt(receipts: &mut ReceiptStates, to: &str, receipt: &Receipt) {
     let key = (to.to_owned(), receipt.peer.clone(), receipt.incarnation);
     let state = receipts.entry(key).or_default();
@@ -755,8 +756,8 @@ fn record_receipt(receipts: &mut ReceiptStates, to: &str, receipt: &Receipt) {
     }
 }
 
-/// Applies a log to a state, in batches of these sizes. Like a follower, it applies three batches at once. It restarts after
-/// each three.
+/// Applies a log to a state in batches of the given sizes. Like a follower, it applies three
+/// batches at a time, and it restarts after every three.
 fn replay(log: &[Proposal], sizes: &[usize], mut store: MemoryStore, home: Home) -> u128 {
     let shard = Shard::empty();
     let mut sizes = sizes.iter().copied().cycle();
@@ -777,7 +778,7 @@ fn replay(log: &[Proposal], sizes: &[usize], mut store: MemoryStore, home: Home)
         .unwrap()
 }
 
-/// The next commands with the same time and limits, at most `size`.
+/// Takes up to `size` consecutive commands that have the same time and limits.
 fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
     let first = rest.first()?;
     let (time_ms, limits) = (first.time_ms, first.limits);
@@ -800,8 +801,9 @@ fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
-    /// After every command, outcome and state are the same as the model's. Replicas that get the same log in other
-    /// batches, and store it under other keys, end with the same rows. A full outbox loses nothing, and trimming ends.
+    /// After every command, the outcome and state match the model. Replicas that apply the same log
+    /// in different batches and under different keys end up with the same rows. A full outbox loses
+    /// nothing, and trimming terminates.
     #[test]
     fn shard_matches_model(
         ops in prop_oneof![

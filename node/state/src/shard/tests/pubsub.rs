@@ -1,4 +1,4 @@
-//! What users publish.
+//! Pubsub topics and items.
 
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{Access, Publish, Retract, TopicOptions};
@@ -25,7 +25,7 @@ fn retract(topic: &str, item: &str) -> Command {
     })
 }
 
-/// The ids of a topic's items, the oldest first.
+/// Returns the ids of a topic's items, oldest first.
 fn items(shard: &Shard, topic: &str) -> Vec<String> {
     let items = shard.reader().items("bob", topic).unwrap();
     items.into_iter().map(|(id, _)| id).collect()

@@ -1,4 +1,4 @@
-//! Which devices are woken, how often, and what ends a wake-up.
+//! Push notifications: which devices get them, how often, and when they are canceled.
 
 use roost_base::types::{DeviceId, UserId};
 use roost_proto::accounts::PushService;
@@ -22,7 +22,7 @@ fn set_push(service: PushService, token: &str) -> Command {
     })
 }
 
-/// Bob's phone can be woken.
+/// Returns a shard on which Bob's phone has a push token.
 fn shard() -> Shard {
     let mut shard = Shard::new();
     let set = set_push(PushService::Webhook, "token");
@@ -39,7 +39,7 @@ fn send_to_bob(shard: &mut Shard, number: u64, urgent: bool) {
     assert_eq!(shard.send_one("alice", "bob", item), Ok(Status::Accepted));
 }
 
-/// Plans the wake-ups that the shard has named, as the leader does while Bob is away.
+/// Schedules the pushes that the shard requested, as the leader does while Bob is offline.
 fn schedule_pushes(shard: &mut Shard) {
     let pending = std::mem::take(&mut shard.effects.push_candidates).into_iter();
     let devices = pending.map(|(user, device)| DeviceName {
@@ -53,7 +53,7 @@ fn schedule_pushes(shard: &mut Shard) {
     );
 }
 
-/// The wake-ups that a worker must send.
+/// Returns the pushes that are due for a worker to send.
 fn due_pushes(shard: &Shard) -> Vec<(JobId, Wake)> {
     let jobs = shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
     let jobs = jobs.into_iter().filter(|(id, job)| {
@@ -91,12 +91,13 @@ fn device_gets_one_push_until_it_reconnects() {
     send_to_bob(&mut shard, 3, false);
     schedule_pushes(&mut shard);
     assert_eq!(due_pushes(&shard).len(), 1);
-    // The device is back before the push service has answered.
+    // The device reconnects before the push service responds.
     assert_eq!(shard.ack("bob", 1, 3), Ok((3, false)));
     assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
 }
 
-/// Goal: a device whose push was lost gets its messages some day, and a phone that lies in a drawer costs few pushes.
+/// A device whose push was lost eventually gets its messages, while an abandoned phone costs few
+/// pushes.
 #[test]
 fn lost_push_is_resent_with_exponential_backoff() {
     let mut shard = shard();
@@ -109,7 +110,7 @@ fn lost_push_is_resent_with_exponential_backoff() {
         assert_eq!(due_pushes(&shard), []);
         shard.now_ms += 1;
     }
-    // A push service that does not answer is asked again soon, also now.
+    // Even now, a request to an unresponsive push service is retried soon.
     let (id, _) = due_pushes(&shard).remove(0);
     let retry_ms = shard.now_ms + MINUTE_MS;
     finish_job(&mut shard, id, retry_ms, false);
@@ -121,7 +122,7 @@ fn lost_push_is_resent_with_exponential_backoff() {
     assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
 }
 
-/// Goal: no job names a user whose account is erased.
+/// No job refers to a user whose account was erased.
 #[test]
 fn removing_account_cancels_its_pushes() {
     let mut shard = shard();
@@ -131,7 +132,7 @@ fn removing_account_cancels_its_pushes() {
     assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
 }
 
-/// The message may have expired, so that there is nothing to acknowledge.
+/// Connecting is sufficient, because the message may have expired and left nothing to acknowledge.
 #[test]
 fn reconnecting_reenables_pushes() {
     let mut shard = shard();
@@ -182,7 +183,7 @@ fn invalid_token_is_removed() {
     finish_job(&mut shard, id, 0, true);
     send_to_bob(&mut shard, 2, false);
     assert_eq!(shard.effects.push_candidates, []);
-    // A device that has got a new token meanwhile keeps it.
+    // A token that the device registered in the meantime is retained.
     assert_eq!(shard.execute(set_push(PushService::Fcm, "new")), Ok(false));
     send_to_bob(&mut shard, 3, false);
     schedule_pushes(&mut shard);
@@ -210,7 +211,7 @@ fn invalid_token_is_removed() {
     assert_eq!(rejected, Err(Code::TooLarge));
 }
 
-/// Goal: after a week in which the push service took nothing, the next message tries again.
+/// After the push service has failed for a week, the next message triggers a new attempt.
 #[test]
 fn undeliverable_push_expires() {
     let mut shard = shard();
@@ -225,7 +226,7 @@ fn undeliverable_push_expires() {
     assert_eq!(due_pushes(&shard), []);
     let jobs = vec![retry];
     assert_eq!(shard.execute(Command::RunJob(RunJob { jobs })), Ok(false));
-    // The chain is forgotten by now.
+    // The producer has expired by now.
     let message = SendItem {
         id: "later".to_owned(),
         producer_id: 2,

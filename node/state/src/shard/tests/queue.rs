@@ -1,4 +1,4 @@
-//! Devices, acknowledgements, expiry, and the removal of accounts.
+//! Devices, acks, expiry and account removal.
 
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{AddDevice, Send, Trim, outcome};
@@ -12,8 +12,8 @@ fn acking_everything_deletes_entries_and_expiry_row() {
     let before = shard.rows().len();
     fill_queue(&mut shard, 1..=3);
     assert_eq!(shard.ack("bob", 1, 3), Ok((3, false)));
-    // One id (the first two of three are in the sender's row), the sender's two rows, one outbox row with index and
-    // head.
+    // One dedup entry (the first two ids are inlined in the sender row), the sender's two rows, and
+    // one outbox row with its index and head.
     assert_eq!(shard.rows().len(), before + 1 + 2 + 3);
     let applied = shard.reader().applied().unwrap();
     assert_eq!((applied.queued_entries, applied.queued_bytes), (0, 0));
@@ -109,7 +109,8 @@ fn expired_entries_are_reported_once_and_skipped() {
         [expired("alice", &[(2, 3), (5, 5)]), delivered("alice", 4)]
     );
     assert_eq!(shard.send_one("alice", "bob", item(3)), Ok(Status::Expired));
-    // The other entries expire for the second device without a receipt, because the first device has acknowledged them.
+    // The remaining entries expire for the second device without a receipt, because the first
+    // device acknowledged them.
     shard.now_ms += TTL_MS + DAY_MS;
     assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
     assert_eq!(pending_receipts(&shard).len(), 2);
@@ -125,7 +126,7 @@ fn long_queue_expires_in_bounded_steps() {
     while !positions.is_empty() {
         let items = positions.by_ref().take(1000).map(|position| {
             let mut item = item(position);
-            // Every second message stays.
+            // Every other message survives.
             item.ttl_ms = if position % 2 == 0 { TTL_MS } else { 5000 };
             item
         });

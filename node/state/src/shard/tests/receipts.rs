@@ -1,4 +1,4 @@
-//! What senders are told: the outbox, receipts and read marks.
+//! Status reporting to senders: the outbox, receipts and read marks.
 
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{Inbound, InboundItem, OutboxTrim, outcome};
@@ -7,7 +7,8 @@ use roost_proto::v1::{Code, Status};
 use crate::shard::queue::receipts::receipt_bytes;
 use crate::testing::harness::*;
 
-/// Regression test: a watermark of the new queue replaced a watermark of the old queue before the sender had seen that.
+/// Regression test: a watermark of the new queue replaced one of the old queue before the sender
+/// had seen it.
 #[test]
 fn new_incarnation_preserves_old_receipts() {
     let mut shard = Shard::new();
@@ -62,7 +63,7 @@ fn full_outbox_rejects_acks_without_side_effects() {
     shard.limits.outbox_rows_max = 1;
     fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
-    // The existing watermark row can still move.
+    // The existing watermark row can still advance.
     fill_queue(&mut shard, 2..=2);
     assert_eq!(shard.ack("bob", 1, 2), Ok((2, false)));
     assert_eq!(
@@ -76,7 +77,7 @@ fn full_outbox_rejects_acks_without_side_effects() {
         Err(Code::Overloaded)
     );
     assert_eq!(shard.rows(), before);
-    // Expired entries wait, too, and are due again later.
+    // Expiry is also blocked, and is rescheduled.
     shard.now_ms += TTL_MS + DAY_MS;
     assert_eq!(shard.execute(expire(&["alice"])), Ok(false));
     assert_eq!(shard.seqs("alice"), [1]);
@@ -130,7 +131,8 @@ fn rejects_read_mark_beyond_device_cursor() {
     assert_eq!(shard.rows(), before);
 }
 
-/// Regression test: a message for a device that never came back held up the ticks of all senders.
+/// Regression test: a message for a device that never reconnected delayed the receipts of all
+/// senders.
 #[test]
 fn abandoned_device_does_not_delay_receipts() {
     let mut shard = Shard::new();
@@ -144,8 +146,8 @@ fn abandoned_device_does_not_delay_receipts() {
     assert_eq!(shard.seqs("bob"), [1, 2, 3], "kept for the phone");
 }
 
-/// Regression test, found by the simulation (seed 219): the answer to an acknowledgement skipped an expired message,
-/// and a read mark up to that answer was rejected for good.
+/// Regression test, found by the simulation (seed 219): an ack response skipped an expired message,
+/// and a read mark up to its cursor was rejected permanently.
 #[test]
 fn cursor_from_ack_response_can_be_marked_read() {
     let mut shard = Shard::new();
@@ -163,7 +165,8 @@ fn cursor_from_ack_response_can_be_marked_read() {
     assert_eq!(shard.execute(read("bob", 1, "alice", 2)), Ok(false));
 }
 
-/// Sends `times` messages that expire before Bob acknowledges them, so that Alice gets a receipt for each.
+/// Sends `count` messages that expire before Bob acknowledges them, so that Alice gets a receipt
+/// for each.
 fn send_and_expire(shard: &mut Shard, count: u64) {
     for position in 1..=count {
         let mut item = item(position);
@@ -212,7 +215,7 @@ fn new_receipt_evicts_receipts_past_age_limit() {
     let mut shard = Shard::new();
     send_and_expire(&mut shard, 3);
     shard.now_ms += shard.limits.receipt_age_max_ms - 15_000;
-    // The first receipt is too old, the others are just young enough.
+    // The first receipt is past the age limit, and the others are just within it.
     send_now(&mut shard, 4);
     assert_eq!(shard.ack("bob", 1, 4), Ok((4, false)));
     shard.relay_outbox();
@@ -229,8 +232,8 @@ fn send_now(shard: &mut Shard, position: u64) {
     assert_eq!(shard.send_one("alice", "bob", item), Ok(Status::Accepted));
 }
 
-/// A watch has not read a receipt that every device has acknowledged. The row is deleted, so the watch must be told
-/// that it missed a receipt.
+/// A receipt that every device has acknowledged is deleted, so a watch that has not read it must be
+/// notified that it missed one.
 #[test]
 fn trimmed_receipts_count_as_missed_for_later_watch() {
     let mut shard = Shard::new();

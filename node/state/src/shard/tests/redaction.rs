@@ -23,7 +23,7 @@ fn related_item(relation: Relation, author: &str, seq: u64, position: u64, text:
     }
 }
 
-/// What a user gets: the text of each message, and whether it was withdrawn.
+/// Returns the text of each message in a user's queue and whether it was redacted.
 fn queued_messages(shard: &Shard, user: &str) -> Vec<(String, bool)> {
     let slice = shard.reader().entries(user, 1, usize::MAX, u64::MAX);
     let envelopes = slice.unwrap().entries.into_iter();
@@ -40,7 +40,7 @@ fn to_owned_messages(texts: &[(&str, bool)]) -> Vec<(String, bool)> {
         .collect()
 }
 
-/// Goal: what Bob has not received yet disappears from his queue, and only its author can do that.
+/// A message that Bob has not received yet is redacted in the queue, but only by its author.
 #[test]
 fn only_author_can_redact_message() {
     let mut shard = Shard::new();
@@ -82,7 +82,8 @@ fn only_author_can_redact_message() {
     assert_eq!(shard.user("bob").bytes, 0);
 }
 
-/// Regression: the rejection of a forged deletion told whether a number has an account, and nobody noticed the question.
+/// Regression test: the rejection of a forged deletion revealed whether a phone number has an
+/// account, and the probe went unnoticed.
 #[test]
 fn forged_deletion_does_not_reveal_account_existence() {
     let mut shard = Shard::new();
@@ -104,7 +105,8 @@ fn shard_with_group() -> Shard {
     shard
 }
 
-/// Goal: a message disappears from the queues of all members, between messages of others, and an administrator can do that, too.
+/// A group message is redacted in every member's queue, even when interleaved with other messages.
+/// An administrator can also redact it.
 #[test]
 fn group_message_is_redacted_in_all_queues() {
     let mut shard = shard_with_group();
@@ -121,7 +123,7 @@ fn group_message_is_redacted_in_all_queues() {
         assert_eq!(shard.send_one("bob", GROUP, message), Ok(Status::Accepted));
         shard.relay_outbox();
     }
-    // The group's first two places are notices, so the 7th message has place 9.
+    // The group's first two seqs are notices, so the 7th message has seq 9.
     let delete = |position| related_item(Relation::Deletion, "", 9, position, "");
     assert_eq!(
         shard.send_one("carol", GROUP, delete(1)),
@@ -150,7 +152,7 @@ fn group_message_is_redacted_in_all_queues() {
     assert_eq!(queued_messages(&shard, "carol").last().unwrap().0, "eight");
 }
 
-/// Sends a message of Alice's phone, with a copy for her other devices. Returns its place.
+/// Sends a message from Alice's phone, with a copy for her other devices. Returns its seq.
 fn send_with_copy(shard: &mut Shard, to: &str, item: SendItem) -> u64 {
     let send = Send {
         from: "alice".into(),
@@ -164,15 +166,16 @@ fn send_with_copy(shard: &mut Shard, to: &str, item: SendItem) -> u64 {
     response.message_ref.expect("accepted").seq
 }
 
-/// The texts that are left anywhere in a queue.
+/// Returns the non-empty texts that remain in a queue.
 fn texts(shard: &Shard, user: &str) -> Vec<String> {
     let messages = queued_messages(shard, user).into_iter();
     let texts = messages.map(|(text, _)| text);
     texts.filter(|text| !text.is_empty()).collect()
 }
 
-/// Goal: a deletion removes all texts of a message: its edits, and the copies for the sender's other devices. Method: in a group and alone,
-/// with so many messages at the same time that no search would find them.
+/// A deletion redacts every version of a message, including its edits and the copies for the
+/// sender's other devices. Covers direct and group messages, with too many concurrent messages for
+/// a scan to find them.
 #[test]
 fn deletion_redacts_edits_and_copies() {
     let mut shard = shard_with_group();
@@ -220,7 +223,8 @@ fn deletion_redacts_edits_and_copies() {
     assert_eq!(applied.queued_bytes, users.iter().sum::<u64>());
 }
 
-/// Goal: the place of a text is forgotten with its entry, and an edit of a message that Bob has already received can be deleted, too.
+/// A message's index row is deleted with its entry. An edit can be deleted even if Bob has already
+/// received the original.
 #[test]
 fn index_rows_are_deleted_with_their_entries() {
     let mut shard = shard_with_group();

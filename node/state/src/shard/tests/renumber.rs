@@ -1,4 +1,5 @@
-//! A shard continues with an older state, while phones, senders and members of groups remember what came after it.
+//! A shard resumes from an older state while devices, senders and group members still hold newer
+//! numbers.
 
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{GroupEdit, Send, SendItem};
@@ -7,7 +8,7 @@ use roost_proto::v1::{Code, Cursor, Range, Status};
 use crate::shard::{LEAP_DISTANCE_MIN, Leap};
 use crate::testing::harness::*;
 
-/// Asks for the status of the n-th message.
+/// Builds a status query for the n-th message.
 fn status_query(number: u64, seq: u64) -> SendItem {
     SendItem {
         id: item(number).id,
@@ -19,8 +20,8 @@ fn status_query(number: u64, seq: u64) -> SendItem {
     }
 }
 
-/// Regression test: after a recovery the places of lost messages were given to new ones. Bob's phone had acknowledged them, so the new
-/// ones counted as delivered and were deleted.
+/// Regression test: after a recovery, the seqs of lost messages were reused. Bob's phone had
+/// already acknowledged them, so the new messages counted as delivered and were deleted.
 #[test]
 fn device_receives_all_messages_sent_after_recovery() {
     let mut shard = Shard::new();
@@ -55,8 +56,8 @@ fn device_receives_all_messages_sent_after_recovery() {
     );
 }
 
-/// The first restore is of an older backup than the second, so Bob's cursor is behind entries that
-/// he has never received.
+/// The first restore uses an older backup than the second, so Bob's cursor is past entries that
+/// were never delivered.
 #[test]
 fn cursor_from_another_restore_acknowledges_nothing() {
     for (first, second) in [(1 << 40, 1 << 41), (1 << 41, 1 << 40)] {
@@ -129,7 +130,7 @@ fn resent_group_message_is_rejected_if_member_removal_was_lost() {
     );
 }
 
-/// Entries wait on both sides of the gap. One acknowledgement crosses it.
+/// A single ack covers entries on both sides of the gap.
 #[test]
 fn single_ack_spans_seq_gap() {
     let mut shard = Shard::new();
@@ -142,7 +143,8 @@ fn single_ack_spans_seq_gap() {
     assert_eq!(shard.seqs("bob"), [0; 0]);
 }
 
-/// A message that only the lost replicas had is expired for its sender, before and after a watermark passes it.
+/// A message that only the lost replicas had is reported as expired, both before and after a
+/// watermark passes it.
 #[test]
 fn lost_message_is_reported_as_expired_not_delivered() {
     let mut shard = Shard::new();
@@ -152,7 +154,8 @@ fn lost_message_is_reported_as_expired_not_delivered() {
     shard.recover_from(snapshot);
     let lost = Ok(Status::Expired);
     assert_eq!(shard.send_one("alice", "bob", status_query(2, 2)), lost);
-    // Alice's client is further in its chain than the shard knows, and begins a new one.
+    // Alice's client is ahead of the position that the shard expects, so it switches to a new
+    // producer id.
     assert_eq!(
         shard.send_one("alice", "bob", item(4)),
         Err(Code::PositionGap)
@@ -183,7 +186,8 @@ fn lost_message_is_reported_as_expired_not_delivered() {
     );
 }
 
-/// Receipts that are left arrive. Then the devices hear that others are missing, and ask.
+/// Surviving receipts are delivered first. Devices are then notified that others are missing, so
+/// that they query the status.
 #[test]
 fn devices_are_notified_of_lost_receipts() {
     let mut shard = Shard::new();
@@ -212,7 +216,8 @@ fn devices_are_notified_of_lost_receipts() {
     assert_eq!(shard.execute(receipt_ack("alice", 1, lost)), Ok(false));
 }
 
-/// The lost replicas had created accounts again, and a new one. Later accounts get none of their numbers.
+/// The lost replicas had recreated one account and created another. Later accounts reuse none of
+/// their numbers.
 #[test]
 fn accounts_created_after_recovery_do_not_reuse_numbers() {
     let mut shard = Shard::new();
@@ -233,7 +238,7 @@ fn accounts_created_after_recovery_do_not_reuse_numbers() {
     }
 }
 
-/// Members have messages of a group from before the gap and from after it, and one joins in between.
+/// Members have group messages from before and after the gap, and one member joins in between.
 #[test]
 fn group_receipts_survive_recovery() {
     let mut shard = Shard::new();
@@ -279,7 +284,7 @@ fn group_receipts_survive_recovery() {
         assert_eq!(status, Ok(Status::Delivered), "message {number}");
     }
     for user in ["bob", "carol", "dave"] {
-        // Notices of the group have come since.
+        // Group notices have arrived in the meantime.
         ack_all(&mut shard, user);
         let read = read_in_group(user, shard.user(user).next_seq - 1, group_seq);
         assert_eq!(shard.execute(read), Ok(false));

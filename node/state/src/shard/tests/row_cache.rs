@@ -1,4 +1,4 @@
-//! Tests of the decoded rows that are kept between batches, with more users than fit.
+//! Tests of the row cache, with more users than it can hold.
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -13,7 +13,7 @@ const USERS: usize = 3_000;
 const SENDERS: usize = 5;
 const COMMANDS: usize = 9_000;
 
-/// Messages to random users, and acknowledgements by them.
+/// Generates messages to random users and their acks.
 fn log() -> Vec<Command> {
     let mut rng = SmallRng::seed_from_u64(1 + crate::testing::seed());
     let mut log: Vec<Command> = (0..USERS).map(|user| add(&name(user), "phone")).collect();
@@ -42,8 +42,8 @@ fn name(user: usize) -> String {
     format!("user{user}")
 }
 
-/// Goal: a replica that keeps rows decoded and applies several batches at once has the same state as a replica that
-/// does neither. Method: one store gets the log in such batches, another store gets each command by itself.
+/// A replica that caches rows and applies several batches at a time reaches the same state as one
+/// that applies each command separately.
 #[test]
 fn row_cache_does_not_affect_state() {
     let log = log();

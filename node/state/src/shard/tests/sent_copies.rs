@@ -1,4 +1,4 @@
-//! What one device of Alice sends also reaches her other devices.
+//! Messages sent from one of Alice's devices are copied to her other devices.
 
 use prost::Message as _;
 use roost_base::types::{DeviceId, ShardId};
@@ -15,7 +15,7 @@ use crate::testing::harness::*;
 const PHONE: DeviceId = DeviceId(1);
 const LAPTOP: DeviceId = DeviceId(2);
 
-/// Alice has a phone and a laptop; Bob and Carol have one device each.
+/// Returns a shard on which Alice has a phone and a laptop, and Bob and Carol have one device each.
 fn shard() -> Shard {
     let mut shard = Shard::new();
     shard.add("alice", "laptop");
@@ -45,7 +45,8 @@ fn pending_copies(shard: &Shard) -> Vec<MessageCopy> {
     copies.collect()
 }
 
-/// The seqs that one of Alice's devices gets, and those that it is told to be its own.
+/// Returns the seqs that one of Alice's devices receives, and the ranges reported as its own
+/// copies.
 fn seen_by(shard: &Shard, device: DeviceId) -> (Vec<u64>, Vec<Range>) {
     let read = shard.reader().entries("alice", 1, usize::MAX, u64::MAX);
     let (mut slice, mut own) = (read.unwrap(), Vec::new());
@@ -54,8 +55,8 @@ fn seen_by(shard: &Shard, device: DeviceId) -> (Vec<u64>, Vec<Range>) {
     (seqs.collect(), own)
 }
 
-/// The copy names the recipient and the place to which receipts refer. It is deleted when the laptop has acknowledged it,
-/// although the phone has not acknowledged anything.
+/// A copy carries the recipient and the message ref that receipts use. It is deleted once the
+/// laptop acknowledges it, even though the phone has acknowledged nothing.
 #[test]
 fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
     let mut shard = shard();
@@ -97,7 +98,8 @@ fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
     assert_eq!(shard.user("alice").entries, 0);
 }
 
-/// Regression: a device that came back was told that messages were missing, where the other devices had only taken its own copies.
+/// Regression test: a reconnecting device was notified of missing messages that were only its own
+/// copies, already acknowledged by the other devices.
 #[test]
 fn expired_messages_are_gaps_but_deleted_copies_are_not() {
     let mut shard = shard();
@@ -135,7 +137,7 @@ fn expired_messages_are_gaps_but_deleted_copies_are_not() {
     assert_eq!(own, [Range { first: 4, last: 4 }]);
 }
 
-/// Alice's phone marks the messages of Bob as read.
+/// Marks Bob's messages as read from Alice's phone.
 fn read_on_phone(shard: &mut Shard, seq: u64) -> Result<bool, Code> {
     shard.execute(Command::Read(Read {
         user: "alice".into(),
@@ -211,7 +213,7 @@ fn copies_are_not_kept_for_removed_devices() {
     assert_eq!(shard.seqs("alice"), [0; 0], "it was still on its way");
 }
 
-/// An account that is created again may belong to another person.
+/// A recreated account may belong to someone else.
 #[test]
 fn recreated_account_gets_no_copies_of_earlier_messages() {
     let mut shard = shard();
@@ -226,8 +228,8 @@ fn recreated_account_gets_no_copies_of_earlier_messages() {
     assert_eq!(shard.seqs("alice"), [0; 0]);
 }
 
-/// Goal: copies that wait for a shard without a leader do not stop acknowledgements, and senders without other devices.
-/// Method: the outbox says that it is full.
+/// A backlog of copies for a leaderless shard blocks neither acks nor senders with a single device.
+/// The test forges a full outbox head.
 #[test]
 fn full_copy_outbox_rejects_message_without_side_effects() {
     let mut shard = shard();
@@ -255,7 +257,7 @@ fn full_copy_outbox_rejects_message_without_side_effects() {
     assert_eq!(pending_receipts(&shard), [delivered("carol", 1)]);
 }
 
-/// The phone has the messages, so their copies for a laptop that is away may be evicted.
+/// The phone has the messages, so their copies for an offline laptop may be evicted.
 #[test]
 fn copies_are_evicted_from_full_queue() {
     let mut shard = shard();
@@ -293,7 +295,7 @@ fn copy_that_does_not_fit_is_dropped_and_counted() {
     assert_eq!(shard.seqs("alice"), [1, 2]);
 }
 
-/// A copy expires with the message. Its sender gets the receipt of the message alone.
+/// A copy expires with its message. The sender gets a receipt only for the message.
 #[test]
 fn expired_copy_is_deleted_without_receipt() {
     let mut shard = shard();

@@ -1,4 +1,4 @@
-//! Requests for PINs, registration, and the registration lock.
+//! PIN requests, registration, and the registration lock.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -26,7 +26,7 @@ fn pin_request(number: u8, network: u64) -> Command {
     })
 }
 
-/// A registration with the key `key`. [`register`] enters the right PIN.
+/// Builds a registration with device key `key`. [`register`] fills in the correct PIN.
 fn with_correct_pin(number: u8, key: u8) -> Register {
     Register {
         user: PHONE.into(),
@@ -48,7 +48,7 @@ fn with_wrong_pin(number: u8, attempt: u64) -> Register {
     }
 }
 
-/// The device's number, or the code and the advised pause.
+/// Returns the device number, or the error code and retry delay.
 fn register(shard: &mut Shard, mut register: Register) -> Result<u32, (Code, u64)> {
     if register.pin_hash.is_empty() {
         register.pin_hash = pin_hash(shard, &register.request);
@@ -56,7 +56,7 @@ fn register(shard: &mut Shard, mut register: Register) -> Result<u32, (Code, u64
     device_result(shard.apply_one(Command::Register(register)))
 }
 
-/// The hash of a request's PIN. Empty for an unknown request.
+/// Returns the hash of a request's PIN, or an empty hash if the request is unknown.
 fn pin_hash(shard: &Shard, request: &[u8]) -> Bytes {
     let secret = ClusterSecret::default();
     let key = Key::SignUp(HOME, secret.user_hash(PHONE));
@@ -91,7 +91,7 @@ fn jobs(shard: &Shard) -> Vec<(JobId, Job)> {
     shard.reader().due_jobs(u64::MAX, None, usize::MAX).unwrap()
 }
 
-/// The account with one device, and no more requests.
+/// Returns a shard with a registered account that has one device and no pending requests.
 fn registered_shard() -> Shard {
     let mut shard = Shard::new();
     assert_eq!(request_pin(&mut shard, 0, 1), Ok(()));
@@ -110,7 +110,7 @@ fn set_lock(by_device: u32, new: &'static str, current: &'static str) -> Command
     })
 }
 
-/// The account with a lock that has begun to count. Its device was connected all the time.
+/// Returns a shard whose account has an active registration lock. Its device has stayed connected.
 fn locked_shard() -> Shard {
     let mut shard = registered_shard();
     assert_eq!(shard.execute(set_lock(1, "right", "")), Ok(false));
@@ -226,7 +226,7 @@ fn new_phone_replaces_all_devices_and_inherits_queue() {
     let user = shard.user(PHONE);
     assert_eq!((user.devices.len(), user.devices[0].cursor_seq), (1, 0));
     assert_eq!(user.device_check, None);
-    // Three messages, and a notice for each replaced device.
+    // Three messages, plus one notice per replaced device.
     assert_eq!(shard.seqs(PHONE), [1, 2, 3, 4, 5]);
     assert_eq!(shard.ack(PHONE, 1, 3), Err(Code::Unauthenticated));
     assert_eq!(shard.ack(PHONE, 3, 5), Ok((5, false)));
@@ -272,13 +272,14 @@ fn lock_code_is_required_and_wrong_codes_back_off() {
     );
 }
 
-/// Goal: a stolen device can neither change the lock nor make the owner wait.
+/// A stolen device can neither change the lock nor trigger a backoff for the owner.
 #[test]
 fn changing_lock_requires_current_code() {
     let mut shard = locked_shard();
     let set = |new, current| set_lock(1, new, current);
     assert_eq!(shard.execute(set("right", "")), Ok(false), "again");
-    // The new code is a guess like the current one, and after a wrong guess even the right one must wait.
+    // The new code counts as a guess, like the current one. After a wrong guess, even the correct
+    // code is subject to the backoff.
     for (new, current) in [("guess", ""), ("right", ""), ("thief", "right")] {
         assert_eq!(shard.execute(set(new, current)), Err(Code::Locked));
     }
@@ -294,7 +295,7 @@ fn changing_lock_requires_current_code() {
 fn lock_expires_after_week_without_connections() {
     for days in [7, 8] {
         let mut shard = locked_shard();
-        // The device leaves, which must not open the lock at once.
+        // Removing the device must not release the lock immediately.
         assert_eq!(shard.execute(remove_device(PHONE, "phone")), Ok(false));
         shard.now_ms += days * DAY_MS;
         assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
@@ -306,8 +307,9 @@ fn lock_expires_after_week_without_connections() {
     }
 }
 
-/// Regression: a device that was linked in a minute set the first lock and removed the phone, and the owner of the number was locked
-/// out. Method: a stranger does that, and the owner registers again without the code, before the lock counts and after.
+/// Regression test: a device that was linked in a minute set the first lock and removed the phone,
+/// locking out the number's owner. Here a stranger sets the lock, and the owner registers again
+/// without the code, before and after the lock becomes active.
 #[test]
 fn first_lock_notifies_devices_and_activates_after_one_week() {
     for (after_ms, response) in [
@@ -342,7 +344,8 @@ fn first_lock_notifies_devices_and_activates_after_one_week() {
     }
 }
 
-/// Regression: the next owner of a phone number got the contacts, groups, blocked users, profile and messages of the one before.
+/// Regression test: the next owner of a phone number inherited the previous owner's contacts,
+/// groups, blocked users, profile and messages.
 #[test]
 fn registration_after_long_inactivity_resets_account() {
     for (days, is_fresh) in [(45, false), (46, true)] {
@@ -406,7 +409,8 @@ fn registration_after_long_inactivity_resets_account() {
     }
 }
 
-/// Regression: support removed a stolen phone and the forgotten lock, and the next registration erased the account.
+/// Regression test: support removed a stolen phone and the forgotten lock, and the next
+/// registration erased the account.
 #[test]
 fn account_survives_removal_of_phone_and_lock() {
     let mut shard = locked_shard();

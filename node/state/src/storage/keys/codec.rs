@@ -1,4 +1,4 @@
-//! Keys to bytes and back.
+//! Key encoding and decoding.
 
 use bytes::Bytes;
 use roost_base::types::{DeviceId, ReplicaId, ShardId, UserHash};
@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use super::{DedupKey, Home, Key};
 use crate::storage::{Column, Error};
 
-/// The ordinals of the kinds. Frozen: an ordinal is never reused for another kind.
+/// Ordinals of the key kinds. They are frozen: an ordinal is never reused for another kind.
 pub(super) mod ordinal {
     pub(in super::super) const IDENTITY: u8 = 1;
     pub(in super::super) const PLAN: u8 = 2;
@@ -62,7 +62,7 @@ pub(super) mod ordinal {
 }
 
 impl<'a> Key<'a> {
-    /// The column that holds this kind of row.
+    /// Returns the column that holds this kind of row.
     #[must_use]
     pub fn column(&self) -> Column {
         match self {
@@ -77,7 +77,7 @@ impl<'a> Key<'a> {
         }
     }
 
-    /// The name of the kind of row, for errors. Never the row's content.
+    /// Returns the name of this kind of row, for error messages. Never includes the row's content.
     #[must_use]
     pub fn kind_name(&self) -> &'static str {
         match self {
@@ -131,13 +131,13 @@ impl<'a> Key<'a> {
         }
     }
 
-    /// The key's bytes within its column, as an owned buffer.
+    /// Encodes the key into an owned buffer.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         Bytes::copy_from_slice(&self.bytes())
     }
 
-    /// The key's bytes within its column, for look-ups. Most keys fit on the stack.
+    /// Encodes the key for a lookup. Most keys fit on the stack.
     #[must_use]
     pub fn bytes(&self) -> KeyBytes {
         use ordinal as o;
@@ -263,10 +263,10 @@ impl<'a> Key<'a> {
         .0
     }
 
-    /// Decodes a key. Its text borrows from `bytes`.
+    /// Decodes a key. Its strings borrow from `bytes`.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if they are not a key that [`Key::encode`] makes.
+    /// [`Error::Corrupt`] if `bytes` is not a key that [`Key::encode`] can produce.
     pub fn decode(column: Column, bytes: &'a [u8]) -> Result<Self, Error> {
         let mut reader = Reader(bytes);
         Self::read(column, &mut reader)
@@ -377,7 +377,7 @@ fn column_key_name(column: Column) -> &'static str {
     }
 }
 
-/// A column's number within a key. Frozen.
+/// Returns a column's number as encoded in keys. These numbers are frozen.
 fn column_number(column: Column) -> u8 {
     match column {
         Column::Node => 0,
@@ -393,10 +393,10 @@ fn unknown_layout_error(row_kind: &'static str) -> Error {
     }
 }
 
-/// The bytes of a key. Two hashes of users, a device id and a UUID fit without an allocation.
+/// An encoded key. Two user hashes, a device id and a UUID fit without allocating.
 pub type KeyBytes = SmallVec<[u8; 96]>;
 
-/// Builds a key part by part. `ranges` also builds the ends of ranges with it.
+/// Builds a key component by component. `ranges` also uses it for range endpoints.
 pub(super) struct Writer(KeyBytes);
 
 impl Writer {
@@ -435,7 +435,8 @@ impl Writer {
         self
     }
 
-    /// Identifiers are checked on input: an identifier with a NUL byte could produce the key of another identifier.
+    /// Appends a NUL-terminated string. Identifiers are validated on input, because one with a NUL
+    /// byte could produce another identifier's key.
     pub(super) fn text(mut self, text: &str) -> Self {
         debug_assert!(!text.contains('\0'), "identifiers hold no NUL");
         self.0.extend_from_slice(text.as_bytes());
@@ -447,7 +448,7 @@ impl Writer {
         self
     }
 
-    /// Any bytes, after their length.
+    /// Appends arbitrary bytes with a length prefix.
     fn length_prefixed(self, bytes: &[u8]) -> Self {
         let length = u16::try_from(bytes.len()).expect("keys are short");
         let mut writer = self;

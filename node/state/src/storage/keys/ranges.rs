@@ -1,5 +1,5 @@
-//! Half-open key ranges for scans, deletions and reclaiming. All are in the state column, except [`replicas`] and
-//! [`deletions`] (node column) and those with `log` in their name.
+//! Half-open key ranges for scans, deletions and purging. All are in the state column, except
+//! [`replicas`] and [`deleted_ranges`] (node column) and those with `log` in their name.
 
 use std::ops::Range;
 
@@ -9,7 +9,7 @@ use roost_base::types::{DeviceId, ReplicaId, ShardId, UserHash};
 use super::codec::{Writer, ordinal};
 use super::{Home, Key};
 
-/// A replica id and a generation, which stand before the kind.
+/// Length of the replica id and generation that precede the kind.
 const HOME_BYTES: usize = size_of::<u64>() + size_of::<u32>();
 
 /// Node column: every replica that is or was on this node.
@@ -58,7 +58,7 @@ pub fn users(home: Home, after: Option<&str>) -> Range<Bytes> {
     }
 }
 
-/// Entries of a user with these sequence numbers.
+/// A user's entries with these seqs.
 #[must_use]
 pub fn entries_of(home: Home, user: &str, seqs: Range<u64>) -> Range<Bytes> {
     Key::Entry(home, user, seqs.start).encode()..Key::Entry(home, user, seqs.end).encode()
@@ -70,25 +70,25 @@ pub fn entries_of_user(home: Home, user: &str) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::ENTRY).text(user))
 }
 
-/// Whether a row of this key is set only once and deleted only once: an entry, a receipt or an outbox row. Their numbers
-/// are never used again, and the shard's state machine never overwrites them.
+/// Whether this key's row is written once and deleted once: an entry, a receipt or an outbox row.
+/// Their numbers are never reused, and the state machine never overwrites them.
 #[must_use]
 pub fn is_write_once(key: &[u8]) -> bool {
     let kind = key.get(HOME_BYTES);
     kind.is_some_and(|kind| [ordinal::ENTRY, ordinal::RECEIPT, ordinal::OUTBOX].contains(kind))
 }
 
-/// The range of all rows that differ from this one only by their number, if the row [is set once](is_set_once): a queue, or
-/// the receipts of a user, or the outbox rows for a destination.
+/// Returns the range of all rows that differ from a [write-once](is_write_once) row only by their
+/// number: a queue, a user's receipts, or a destination's outbox rows.
 #[must_use]
 pub fn series_of(key: &Bytes) -> Option<Range<Bytes>> {
     let start = key.len().checked_sub(size_of::<u64>())?;
     is_write_once(key).then(|| key.slice(..start)..prefix_end(&key[..start]))
 }
 
-/// The range of this key alone, if the key or the value of such a row names a user, and the row may be deleted before the
-/// user's account: a block, a contact, a topic, a published item, a member of a group, a
-/// membership, a file or a job.
+/// Returns a range of just this key if its kind of row identifies a user in its key or value and
+/// may be deleted before that user's account: a block, contact, topic, published item, group
+/// member, membership, file or job.
 #[must_use]
 pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
     let kind = key.get(HOME_BYTES)?;
@@ -107,8 +107,8 @@ pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
         .then(|| key.clone()..[&key[..], &[0]].concat().into())
 }
 
-/// Everything that is stored under a user's id. **Each kind of row that belongs to a user must be in this list**: the
-/// erasure of an account deletes these ranges, and an export reads them. The user's own row comes first.
+/// All rows stored under a user's id, starting with the user row. **Every kind of row that belongs
+/// to a user must be in this list**: account erasure deletes these ranges, and exports read them.
 #[must_use]
 pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 24] {
     [
@@ -140,13 +140,14 @@ pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 24] {
     .map(|kind| prefix(Writer::state(home, kind).text(user)))
 }
 
-/// Whether a key is the key of a user's own row.
+/// Whether `key` belongs to a user row.
 #[must_use]
 pub fn is_user(key: &[u8]) -> bool {
     key.get(HOME_BYTES) == Some(&ordinal::USER)
 }
 
-/// All expiry rows and all jobs of the state that holds this key. Their keys begin with a time, and may name any user.
+/// All expiry rows and jobs of the state that contains this key. Their keys start with a timestamp
+/// and may refer to any user.
 #[must_use]
 pub fn time_ordered_rows(key: &[u8]) -> [Range<Bytes>; 2] {
     [ordinal::EXPIRY, ordinal::JOB].map(|kind| {
@@ -162,7 +163,7 @@ pub fn all_entries(home: Home) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::ENTRY))
 }
 
-/// Expiry rows due at this time or before.
+/// Expiry rows due at or before `due_ms`.
 #[must_use]
 pub fn expiry_until(home: Home, due_ms: u64) -> Range<Bytes> {
     let all = prefix(Writer::state(home, ordinal::EXPIRY));
@@ -172,20 +173,20 @@ pub fn expiry_until(home: Home, due_ms: u64) -> Range<Bytes> {
     }
 }
 
-/// Remembered ids of one day.
+/// Dedup entries of one day.
 #[must_use]
 pub fn dedup_entries_of_day(home: Home, day: u32) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::DEDUP_ENTRY).u32(day))
 }
 
-/// Remembered ids of all days before this one.
+/// Dedup entries of all days before `day`.
 #[must_use]
 pub fn dedup_entries_before(home: Home, day: u32) -> Range<Bytes> {
     let kind = || Writer::state(home, ordinal::DEDUP_ENTRY);
     kind().finish()..kind().u32(day).finish()
 }
 
-/// Remembered ids of one sender device that are deleted together.
+/// Dedup entries in one segment of a sender device, which are deleted together.
 #[must_use]
 pub fn dedup_entries_of_segment(
     home: Home,
@@ -209,52 +210,52 @@ pub fn senders(home: Home) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::SENDER))
 }
 
-/// The sender rows of all devices of one sender, for one recipient.
+/// The sender rows of all of one sender's devices for one recipient.
 #[must_use]
 pub fn senders_of(home: Home, recipient: UserHash, sender: UserHash) -> Range<Bytes> {
     let rows = Writer::state(home, ordinal::SENDER);
     prefix(rows.hash(recipient).hash(sender))
 }
 
-/// The use rows of all sender devices.
+/// The dedup usage rows of all sender devices.
 #[must_use]
 pub fn dedup_usages(home: Home) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::DEDUP_USAGE))
 }
 
-/// Receipts of a user after a revision.
+/// A user's receipts after a revision.
 #[must_use]
 pub fn receipts_of(home: Home, user: &str, after_revision: u64) -> Range<Bytes> {
     let of_user = || Writer::state(home, ordinal::RECEIPT).text(user);
     successor(of_user().u64(after_revision))..prefix(of_user()).end
 }
 
-/// Outbox rows for a destination, from this number on.
+/// A destination's outbox rows, starting at `from_number`.
 #[must_use]
 pub fn outbox_of(home: Home, destination: ShardId, from_number: u64) -> Range<Bytes> {
     let of_destination = prefix(Writer::state(home, ordinal::OUTBOX).u32(destination.0));
     Key::Outbox(home, destination, from_number).encode()..of_destination.end
 }
 
-/// The watermark index of the outbox rows for a destination.
+/// The watermark index of a destination's outbox rows.
 #[must_use]
 pub fn outbox_index_of(home: Home, destination: ShardId) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::OUTBOX_INDEX).u32(destination.0))
 }
 
-/// One head for each destination that ever had rows.
+/// The heads of all destinations that have ever had outbox rows.
 #[must_use]
 pub fn outbox_heads(home: Home) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::OUTBOX_HEAD))
 }
 
-/// The number up to which rows are applied, for each source.
+/// The inbound marks, which hold the last applied row number of each source.
 #[must_use]
 pub fn inbound_marks(home: Home) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::INBOUND_MARK))
 }
 
-/// Users with entries left to delete.
+/// Users with entries pending deletion.
 #[must_use]
 pub fn trims(home: Home) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::TRIM))
@@ -266,7 +267,7 @@ pub fn blocks_of(home: Home, user: &str) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::BLOCK).text(user))
 }
 
-/// The contact list of a user.
+/// A user's contact list.
 #[must_use]
 pub fn contacts_of(home: Home, user: &str) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::CONTACT).text(user))
@@ -284,7 +285,7 @@ pub fn memberships_of(home: Home, user: &str) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::MEMBERSHIP).text(user))
 }
 
-/// The files of all users, from the start or behind a given one: its user and id.
+/// The files of all users, from the start or after a given (user, id).
 #[must_use]
 pub fn media(home: Home, after: Option<(&str, &str)>) -> Range<Bytes> {
     let all = prefix(Writer::state(home, ordinal::MEDIA));
@@ -296,7 +297,7 @@ pub fn media(home: Home, after: Option<(&str, &str)>) -> Range<Bytes> {
     }
 }
 
-/// The files of a user behind this id.
+/// A user's files after the given id.
 #[must_use]
 pub fn media_of(home: Home, user: &str, after: &str) -> Range<Bytes> {
     let of_user = || Writer::state(home, ordinal::MEDIA).text(user);
@@ -319,7 +320,7 @@ pub fn former_devices_of(home: Home, user: &str) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::FORMER_DEVICE).text(user))
 }
 
-/// Jobs due at this time or before.
+/// Jobs due at or before `due_ms`.
 #[must_use]
 pub fn jobs_until(home: Home, due_ms: u64) -> Range<Bytes> {
     let all = prefix(Writer::state(home, ordinal::JOB));
@@ -329,14 +330,14 @@ pub fn jobs_until(home: Home, due_ms: u64) -> Range<Bytes> {
     }
 }
 
-/// Everything that starts with these bytes.
+/// All keys with this prefix.
 fn prefix(start: Writer) -> Range<Bytes> {
     let start = start.finish();
     let end = prefix_end(&start);
     start..end
 }
 
-/// The first key after everything that starts with these bytes.
+/// Returns the first key after all keys with this prefix.
 fn prefix_end(start: &[u8]) -> Bytes {
     match start.iter().rposition(|&byte| byte != u8::MAX) {
         Some(last) => {
@@ -348,12 +349,12 @@ fn prefix_end(start: &[u8]) -> Bytes {
     }
 }
 
-/// The first possible key after this one.
+/// Returns the smallest possible key after this one.
 fn successor(key: Writer) -> Bytes {
     key.u8(0).finish()
 }
 
-/// Greater than every key, because the kind's ordinal is never 0xff.
+/// Returns a key greater than all real keys, whose ordinal is never 0xff.
 fn max_key() -> Bytes {
     let mut end = BytesMut::new();
     end.put_bytes(u8::MAX, 16);

@@ -1,4 +1,4 @@
-//! Golden bytes, round trips, order and ranges of all keys.
+//! Golden bytes, round trips, ordering and ranges for all keys.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,7 +15,7 @@ const HOME: Home = Home {
     generation: 3,
 };
 
-/// Stands for a hash in these tests: the text itself, cut or filled up to 16 bytes.
+/// Returns a fake hash: the text truncated or padded to 16 bytes.
 fn hash(text: &str) -> UserHash {
     let mut bytes = [0; 16];
     let length = text.len().min(bytes.len());
@@ -23,7 +23,8 @@ fn hash(text: &str) -> UserHash {
     UserHash(bytes)
 }
 
-/// The bytes of one key of every variant. **Frozen**: if a line has to change, existing data on disk is lost.
+/// Golden bytes for one key of every variant. **Frozen**: changing a line makes existing data on
+/// disk unreadable.
 #[test]
 fn layouts_are_frozen() {
     let dedup = DedupKey {
@@ -191,7 +192,7 @@ fn malformed_keys_are_rejected() {
     assert!(Key::decode(Column::Node, b"\x63").is_err());
 }
 
-/// The owned values of one key. `kind` selects the variant, and the other fields supply its parts.
+/// Owned components of a key. `kind` selects the variant, and the other fields supply its values.
 #[derive(Clone, Debug)]
 struct Parts {
     kind: u8,
@@ -273,8 +274,8 @@ impl Parts {
     }
 }
 
-/// The parts that keys are ordered by: column, replica, generation, kind, then the parts in the order of the layout.
-/// Texts compare as texts and numbers as numbers.
+/// A component of a key's sort order: column, replica, generation, kind, then the fields in layout
+/// order. Strings compare lexicographically and numbers numerically.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Part<'a> {
     Number(u64),
@@ -352,7 +353,8 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
     }
 }
 
-/// Few different values, and extreme ones: errors in order and ranges appear between keys that share a long prefix.
+/// Generates mostly a few distinct or extreme values, because ordering and range bugs appear
+/// between keys with a long common prefix.
 fn parts() -> impl Strategy<Value = Parts> {
     let text = || prop_oneof![3 => "[ab]{0,3}", 1 => "\\PC{0,8}", 1 => Just("\u{1}".to_owned())];
     let number = || prop_oneof![3 => 0..3_u64, 1 => Just(u64::MAX), 1 => Just(u64::MAX - 1), 1 => any::<u64>()];
@@ -389,7 +391,7 @@ fn parts() -> impl Strategy<Value = Parts> {
         })
 }
 
-/// Two keys, mostly of one kind and one home.
+/// Generates two keys, usually with the same kind and home.
 fn pair() -> impl Strategy<Value = (Parts, Parts)> {
     (parts(), parts(), any::<[bool; 4]>()).prop_map(|(one, mut other, same)| {
         if same[0] || same[1] {
@@ -437,8 +439,8 @@ proptest! {
         }
     }
 
-    /// `one` supplies the arguments of each range. `other` must be inside a range exactly if the range's description
-    /// says so.
+    /// `one` supplies each range's arguments. `other` must be in a range if and only if the range's
+    /// documentation covers it.
     #[test]
     fn ranges_contain_exactly_the_documented_keys((one, other) in pair()) {
         let (h, r) = (one.home, one.home.replica);

@@ -16,7 +16,7 @@ fn node(number: u32, zone: &str) -> Node {
     Node::new(id(number), zone.to_owned())
 }
 
-/// A cluster whose moves take time.
+/// A simulated cluster in which moves take time.
 #[derive(Clone, Debug, Default)]
 struct TestCluster {
     nodes: Vec<Node>,
@@ -27,21 +27,22 @@ struct TestCluster {
     last_replica: u64,
 }
 
-/// What each move must reduce; earlier numbers count more. So moves end if the nodes stay as they are.
+/// Cost that every move must reduce, compared lexicographically. This guarantees that moves stop if
+/// the nodes do not change.
 #[derive(Debug, PartialEq, PartialOrd)]
 struct Cost {
-    /// Copies that are missing, lost or on a leaving node.
+    /// Number of replicas that are missing, lost, or on a leaving node.
     misplaced: usize,
-    /// The sum over all shards and outer zones of the squares of the numbers of copies.
+    /// Sum of the squared replica counts over all shards and outer zones.
     outer_crowding: usize,
-    /// The same for the zones themselves.
+    /// The same sum over the zones themselves.
     crowding: usize,
-    /// The sum of the squares of the nodes' numbers of replicas.
+    /// Sum of the squared replica counts of the nodes.
     imbalance: usize,
 }
 
 impl TestCluster {
-    /// A cluster as it is founded.
+    /// Creates a newly bootstrapped cluster.
     fn bootstrap(nodes: Vec<Node>, shards: u32, copies: usize) -> Self {
         let placements = initial_placement(&nodes, shards, copies as u32);
         let shards = placements.iter().map(|shard| Shard {
@@ -91,7 +92,7 @@ impl TestCluster {
         shard.finish_move(&finished, ReplicaId(self.last_replica));
     }
 
-    /// Starts all that may start now. Returns whether there was anything.
+    /// Starts every action that may start now. Returns whether there were any.
     fn step(&mut self) -> bool {
         let cancelled = next_cancellations(&self.input());
         self.active_moves
@@ -114,7 +115,7 @@ impl TestCluster {
         !(cancelled.is_empty() && leaders.is_empty() && moves.is_empty())
     }
 
-    /// Lets every move end, until there is nothing more to do.
+    /// Starts and finishes moves until there is nothing left to do.
     fn run_until_stable(&mut self) {
         while self.step() || !self.active_moves.is_empty() {
             while !self.active_moves.is_empty() {
@@ -123,7 +124,7 @@ impl TestCluster {
         }
     }
 
-    /// A node's outer zone and zone, where a node without a zone has its own.
+    /// Returns a node's outer zone and zone. A node without a zone forms its own.
     fn zone(&self, node: NodeId) -> (String, String) {
         let zone = match self.node(node).zone.as_str() {
             "" => node.to_string(),
@@ -133,7 +134,7 @@ impl TestCluster {
         (outer.to_owned(), zone)
     }
 
-    /// How many of these nodes are in the outer zone of a node, and how many in its zone.
+    /// Counts how many of `nodes` share the given node's outer zone, and how many share its zone.
     fn colocated<'a>(
         &self,
         nodes: impl Iterator<Item = &'a NodeId> + Clone,
@@ -152,7 +153,7 @@ impl TestCluster {
         self.nodes.iter().filter(takes)
     }
 
-    /// The shards as they will be when all moves have ended.
+    /// Returns the shards as they will be once all moves have finished.
     fn projected_shards(&self) -> Vec<Shard> {
         let mut cluster = self.clone();
         while !cluster.active_moves.is_empty() {
@@ -170,7 +171,7 @@ impl TestCluster {
             for node in &nodes {
                 let state = self.node(*node).state;
                 misplaced += usize::from(matches!(state, AdminState::Lost | AdminState::Leaving));
-                // Summed over the copies, this is the sum of the squares.
+                // Summing this over all replicas gives the sum of squares.
                 let (in_outer, in_zone) = self.colocated(nodes.iter(), *node);
                 outer_crowding += in_outer;
                 crowding += in_zone;
@@ -185,7 +186,7 @@ impl TestCluster {
         }
     }
 
-    /// Checks the rules for a move that is about to start.
+    /// Checks the invariants for a move that is about to start.
     fn check_move(&self, planned: &Move, reason: Reason) {
         let context = || format!("{planned:?} {reason:?} {self:?}");
         let of_shard = |other: &Move| other.shard == planned.shard;
@@ -251,7 +252,7 @@ impl TestCluster {
         }
     }
 
-    /// Checks a cluster in which nothing is left to do.
+    /// Checks the placement of a converged cluster.
     fn check_converged(&self) {
         let mut loads: BTreeMap<NodeId, usize> = self.nodes.iter().map(|n| (n.id, 0)).collect();
         for (_, node) in self.shards.iter().flat_map(|shard| &shard.replicas) {
@@ -277,7 +278,7 @@ impl TestCluster {
                 nodes.len() >= self.replication_factor && !nodes.iter().any(is_departing);
             let has_target = self.targets().any(|node| !nodes.contains(&node.id));
             assert!(is_healthy || !has_target, "{shard:?} {self:?}");
-            // A single move would even out the load, and would not crowd a zone.
+            // No single move may be left that improves the balance without crowding a zone.
             for from in nodes
                 .iter()
                 .filter(|node| self.node(**node).state == AdminState::Serving)
@@ -308,7 +309,7 @@ impl TestCluster {
         copies.all(|entry| entry.1 != node)
     }
 
-    /// Checks the preferred leaders of a cluster in which nothing is left to do.
+    /// Checks the preferred leaders of a converged cluster.
     fn check_leaders(&self) {
         let eligible = self
             .nodes
@@ -349,7 +350,7 @@ impl TestCluster {
         self.majority_matches(shard, |node| node.state != AdminState::Lost)
     }
 
-    /// Whether a shard can change its copies now.
+    /// Whether a shard can currently change its membership.
     fn is_available(&self, shard: ShardId) -> bool {
         let mut shards = self.shards.iter();
         let shard = shards.find(|known| known.shard == shard).unwrap();
@@ -416,13 +417,14 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     prop::collection::vec(event, 0..60)
 }
 
-/// Zone 0 is no zone.
+/// Returns a zone name; 0 means no zone.
 fn zone(number: u8) -> &'static str {
     ["", "a", "b", "c", "d", "a/1", "a/2", "b/1", "/1"][usize::from(number)]
 }
 
 proptest! {
-    /// Every shard has the right number of copies, loads and leaders are even, and replicas are numbered in order.
+    /// Every shard has the right number of replicas, loads and leaders are balanced, and replica
+    /// ids are sequential.
     #[test]
     fn initial_placement_is_balanced(count in 1_u32..12, bits in 0_u32..8, copies in 1_usize..6) {
         let nodes: Vec<Node> = (1..=count).map(|number| node(number, "")).collect();
@@ -443,7 +445,7 @@ proptest! {
         }
     }
 
-    /// The order in which nodes, shards and moves are listed makes no difference.
+    /// The order of nodes, shards and moves does not affect the result.
     #[test]
     fn decisions_are_independent_of_input_order(
         order in Just((1..12).collect::<Vec<u32>>()).prop_shuffle(),
@@ -462,8 +464,8 @@ proptest! {
         prop_assert_eq!(next_leaders(&sorted.input()), next_leaders(&shuffled.input()));
     }
 
-    /// Whatever happens to the nodes, and whenever moves end: every move keeps the rules and reduces the disorder, and
-    /// at the end every shard is as safe and every node as loaded as the nodes allow.
+    /// For any node events and any timing of moves, every move preserves the invariants and reduces
+    /// the cost. In the end, shards are as safe and nodes as balanced as the available nodes allow.
     #[test]
     fn converges_after_arbitrary_events(
         initial_nodes in prop::collection::vec(0_u8..9, 1..6),
@@ -509,7 +511,7 @@ Event::SetCanLead { node, leads } => cluster.nodes[node % nodes].can_lead = lead
         cluster.run_until_stable();
         cluster.check_converged();
         cluster.check_leaders();
-        // A node that has no obstacle leaves.
+        // A node without a removal blocker can leave.
         let leaving = cluster.nodes[leaving % cluster.nodes.len()].id;
         let blocker = removal_blocker(&cluster.input(), leaving);
         let node = cluster.nodes.iter_mut().find(|node| node.id == leaving).unwrap();
@@ -526,7 +528,7 @@ fn reasons(cluster: &TestCluster) -> Vec<Reason> {
     moves.map(|(_, reason)| reason).collect()
 }
 
-/// Golden: the nodes (by their number here) of 32 shards and the meta shard.
+/// Golden test for the node numbers assigned to 32 shards and the meta shard.
 #[test]
 fn placement_of_32_shards_on_3_nodes_is_stable() {
     let nodes = [1, 2, 3].map(|seed| Node::new(NodeId::from_random([seed; 16]), String::new()));
@@ -541,7 +543,8 @@ fn placement_of_32_shards_on_3_nodes_is_stable() {
 const GOLDEN: &str = "123 312 231 132 213 321 123 312 231 123 312 231 312 231 123 123 213 \
     312 321 132 231 123 312 231 312 123 231 321 213 132 213 321 132";
 
-/// Pods on the same host failed together, and shards had two copies there. Six nodes on four hosts, two of them in one data centre.
+/// Regression: pods on the same host failed together, and some shards had two replicas there. Uses
+/// six nodes on four hosts, two of which share a data center.
 #[test]
 fn spreads_replicas_across_hosts_and_data_centers() {
     for (zones, outer, hosts) in [
@@ -559,7 +562,7 @@ fn spreads_replicas_across_hosts_and_data_centers() {
     }
 }
 
-/// A cluster that begins with one node gets its copies when nodes come, one by one.
+/// A single-node cluster gains replicas as nodes join one by one.
 #[test]
 fn single_node_grows_into_cluster() {
     let mut cluster = TestCluster::bootstrap(vec![node(1, "")], 8, 3);
@@ -575,7 +578,8 @@ fn single_node_grows_into_cluster() {
     assert_eq!(reasons(&cluster), [Reason::Balance; 2]);
 }
 
-/// A cluster of one node moves to another machine, although its shards lack copies.
+/// A single-node cluster can migrate to another machine even though its shards are
+/// under-replicated.
 #[test]
 fn single_node_can_be_replaced() {
     let mut cluster = TestCluster::bootstrap(vec![node(1, "")], 8, 3);
@@ -586,7 +590,8 @@ fn single_node_can_be_replaced() {
     assert!(cluster.is_empty(id(1)));
 }
 
-/// Lost replicas come before leaving ones, and both before balance, even while their last moves are under way.
+/// Lost replicas take priority over leaving ones, and both over rebalancing, even while their last
+/// moves are in progress.
 #[test]
 fn most_urgent_moves_start_first() {
     let mut cluster = TestCluster::bootstrap((1..=5).map(|n| node(n, "")).collect(), 16, 3);
@@ -635,7 +640,7 @@ fn drained_node_keeps_replicas_but_not_leadership() {
     cluster.check_leaders();
 }
 
-/// Of two copies only the first votes, so the second one never becomes the leader.
+/// With two replicas only the first votes, so the second never becomes the leader.
 #[test]
 fn non_voter_never_leads() {
     let mut cluster = TestCluster::bootstrap(vec![node(1, "")], 8, 3);
@@ -662,7 +667,8 @@ fn reports_removal_blocker_to_operator() {
     assert!(current_blocker(&cluster).is_some());
 }
 
-/// A node dies while replicas move to it, and nobody says that it is lost. The replicas go elsewhere.
+/// A node dies while replicas are moving to it, and is never marked as lost. The replicas go
+/// elsewhere.
 #[test]
 fn cancels_moves_to_down_node() {
     let mut cluster = TestCluster::bootstrap((1..=5).map(|n| node(n, "")).collect(), 16, 3);
@@ -683,8 +689,9 @@ fn cancels_moves_to_down_node() {
     assert!(cluster.is_empty(id(1)) && cluster.is_empty(id(6)));
 }
 
-/// A node was lost while another one was down. Shards that were on both could not move, but their moves took the turns of others,
-/// which then had one copy less until the second node was back.
+/// Regression: one node was lost while another was down. Shards on both could not move, but their
+/// moves used up the move slots of other shards, which stayed under-replicated until the second
+/// node returned.
 #[test]
 fn unavailable_shard_does_not_block_others() {
     let mut cluster = TestCluster::bootstrap((1..=5).map(|n| node(n, "")).collect(), 16, 3);
@@ -718,8 +725,8 @@ fn unavailable_shard_does_not_block_others() {
     }
 }
 
-/// A move to a node that is lost in the meantime would keep its shard from ever moving again. So would a move of a
-/// shard that has lost its majority, and it would also take the place of other moves.
+/// A move to a node that has since been lost would block its shard forever. So would a move of a
+/// shard that has lost its majority, which would also use up a move slot.
 #[test]
 fn cancels_moves_that_cannot_finish() {
     let mut cluster = TestCluster::bootstrap((1..=6).map(|n| node(n, "")).collect(), 16, 3);

@@ -1,4 +1,4 @@
-//! The planner with 1,000 nodes.
+//! Simulates the planner with 1,000 nodes.
 
 #![expect(
     clippy::disallowed_methods,
@@ -11,7 +11,7 @@ use super::*;
 
 const ZONES: u32 = 10;
 
-/// Carries out all moves and changes of leaders, with few moves at a time, and prints how many.
+/// Applies all moves and leader changes, a few moves at a time, and prints the totals.
 fn converge_incrementally(cluster: &mut TestCluster, label: &str) -> usize {
     let (mut moves, mut calls, mut longest) = (0, 0, Duration::ZERO);
     loop {
@@ -70,7 +70,7 @@ fn index(node: NodeId) -> usize {
     u32::from_be_bytes([a, b, c, d]) as usize - 1
 }
 
-/// The fewest and the most copies on a serving node.
+/// Returns the minimum and maximum number of replicas on a serving node.
 fn load_range(cluster: &TestCluster, is_counted: impl Fn(usize) -> bool) -> (usize, usize) {
     let mut loads = vec![0; cluster.nodes.len()];
     for (position, replica) in cluster
@@ -94,7 +94,8 @@ fn count_replicas(cluster: &TestCluster, is_removed: impl Fn(&Node) -> bool) -> 
         .count()
 }
 
-/// Loses or removes nodes, and checks that hardly more moves than what they held.
+/// Marks nodes as lost or leaving, and checks that the number of moves barely exceeds the number of
+/// replicas they hosted.
 fn remove_nodes(
     cluster: &mut TestCluster,
     label: &str,
@@ -113,7 +114,8 @@ fn remove_nodes(
     );
 }
 
-/// Goal: 1,000 nodes stay even and safe through every change, and hardly anything moves in vain.
+/// A 1,000-node cluster stays balanced and safe through every change, with almost no unnecessary
+/// moves.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes long without optimisation")]
 fn thousand_nodes_rebalance_with_few_extra_moves() {
