@@ -33,7 +33,7 @@ pub(crate) struct FlameGraph {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum ProfileKind {
     /// CPU time.
-    Processor,
+    Cpu,
     /// Number of allocations.
     Allocations,
 }
@@ -53,9 +53,7 @@ impl FlameGraph {
         let mut perf = Command::new("perf");
         perf.args(["record", "--quiet", "--call-graph", CALL_GRAPH]);
         match self.kind {
-            ProfileKind::Processor => {
-                perf.args(["--event", "cpu-clock", "--freq", SAMPLE_FREQUENCY])
-            }
+            ProfileKind::Cpu => perf.args(["--event", "cpu-clock", "--freq", SAMPLE_FREQUENCY]),
             ProfileKind::Allocations => {
                 probe_allocations(nodes)?;
                 // If samples included the period, the kernel would sample every allocation.
@@ -115,7 +113,7 @@ impl Recording {
         ensure!(!stacks.is_empty(), "perf recorded no samples");
         std::fs::remove_file(self.flame.perf_data_path())?;
         let resource = match self.flame.kind {
-            ProfileKind::Processor => "CPU time",
+            ProfileKind::Cpu => "CPU time",
             ProfileKind::Allocations => "allocations",
         };
         let title = format!("Scenario {scenario}: {resource} of all nodes");

@@ -38,7 +38,7 @@ impl Fleet {
         let (sink, events) = mpsc::unbounded_channel();
         let mut generators = Vec::new();
         let job = Job {
-            rival: target.baseline_protocol,
+            baseline_protocol: target.baseline_protocol,
             servers: target.servers.clone(),
             certificate: target.certificate.clone(),
             load,

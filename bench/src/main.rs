@@ -61,8 +61,8 @@ enum Command {
 #[derive(clap::Args)]
 struct RunArgs {
     /// Scenarios to run. Defaults to all.
-    #[arg(long = "row", value_delimiter = ',', ignore_case = true)]
-    rows: Vec<Scenario>,
+    #[arg(long = "scenario", value_delimiter = ',', ignore_case = true)]
+    scenarios: Vec<Scenario>,
     /// Merge the results into this file.
     #[arg(long)]
     json: Option<PathBuf>,
@@ -71,9 +71,9 @@ struct RunArgs {
     html: Option<PathBuf>,
     /// Also measure the baseline systems that are installed, interleaved with Roost.
     #[arg(long)]
-    peers: bool,
+    baselines: bool,
     /// Measure only these systems, named as in the results (`roost` for Roost).
-    #[arg(long = "system", value_delimiter = ',', requires = "peers")]
+    #[arg(long = "system", value_delimiter = ',', requires = "baselines")]
     systems: Vec<String>,
     /// Write the results in bench/measured.json into this document as tables, without measuring.
     #[arg(long, value_name = "DOCUMENT", num_args = 0..=1, default_missing_value = "docs/PERFORMANCE.md")]
@@ -140,10 +140,10 @@ async fn run(args: &RunArgs) -> Result<()> {
         return tables::write(document);
     }
     let all = <Scenario as clap::ValueEnum>::value_variants();
-    let selected = if args.rows.is_empty() {
+    let selected = if args.scenarios.is_empty() {
         all
     } else {
-        &args.rows
+        &args.scenarios
     };
     for scenario in selected {
         measure(*scenario, args).await?;
@@ -156,7 +156,7 @@ async fn run(args: &RunArgs) -> Result<()> {
 async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
     let (plan, runs) = (&args.plan, args.plan.runs(scenario));
     let baselines = Baseline::ALL.into_iter();
-    let baselines = baselines.filter(|baseline| args.peers && baseline.supports(scenario));
+    let baselines = baselines.filter(|baseline| args.baselines && baseline.supports(scenario));
     let roost = if plan.tls { ROOST_TLS } else { ROOST };
     let mut systems = vec![(roost, None)];
     systems.extend(baselines.map(|baseline| (baseline.name(), Some(baseline))));

@@ -1,4 +1,4 @@
-//! Benchmark results, stored as a JSON array of `{row, system, metric, value, unit, runs}`.
+//! Benchmark results, stored as a JSON array of `{scenario, system, metric, value, unit, runs}`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,8 +16,8 @@ pub(crate) const ROOST_TLS: &str = "roost-tls";
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Measurement {
-    /// The scenario's letter: `A`, `B` and so on.
-    pub(crate) row: String,
+    /// The scenario's name, such as `offline-accept`.
+    pub(crate) scenario: String,
     /// The name of the measured system.
     pub(crate) system: String,
     /// The name of the metric.
@@ -68,7 +68,7 @@ pub(crate) fn summarize(scenario: &str, system: &str, runs: &[Run]) -> Vec<Measu
         runs.push(*value);
     }
     let measurement = |(metric, unit): (&str, &str)| Measurement {
-        row: scenario.to_owned(),
+        scenario: scenario.to_owned(),
         system: system.to_owned(),
         metric: metric.to_owned(),
         value: median(&values[metric]),
@@ -98,7 +98,11 @@ pub(crate) fn find<'a>(
     metric: &str,
 ) -> Option<&'a Measurement> {
     all.iter().find(|one| {
-        (one.row.as_str(), one.system.as_str(), one.metric.as_str()) == (scenario, system, metric)
+        (
+            one.scenario.as_str(),
+            one.system.as_str(),
+            one.metric.as_str(),
+        ) == (scenario, system, metric)
     })
 }
 
@@ -117,10 +121,10 @@ pub(crate) fn merge(file: &Path, new: &[Measurement]) -> Result<Vec<Measurement>
     };
     all.retain(|old| {
         !new.iter()
-            .any(|new| (&new.row, &new.system) == (&old.row, &old.system))
+            .any(|new| (&new.scenario, &new.system) == (&old.scenario, &old.system))
     });
     all.extend_from_slice(new);
-    all.sort_by(|a, b| (&a.row, &a.system).cmp(&(&b.row, &b.system)));
+    all.sort_by(|a, b| (&a.scenario, &a.system).cmp(&(&b.scenario, &b.system)));
     let text = serde_json::to_string_pretty(&all)? + "\n";
     fs::write(file, text).with_context(|| format!("failed to write {path}"))?;
     Ok(all)
@@ -138,7 +142,7 @@ mod tests {
 
     #[test]
     fn summary_is_the_median_and_retains_all_runs() {
-        let all = summarize("A", ROOST, &[run(3.0), run(1.0), run(2.0)]);
+        let all = summarize("offline-accept", ROOST, &[run(3.0), run(1.0), run(2.0)]);
         assert_eq!(all.len(), 1);
         assert_eq!((all[0].value, all[0].runs.len()), (2.0, 3));
         assert_eq!(median(&[1.0, 2.0]), 1.5);
@@ -148,16 +152,16 @@ mod tests {
     fn merge_replaces_only_the_same_scenario() -> Result<()> {
         let file = std::env::temp_dir().join(format!("roost-bench-{}.json", std::process::id()));
         let measure = |scenario: &str, value| summarize(scenario, ROOST, &[run(value)]);
-        merge(&file, &measure("B", 1.0))?;
-        merge(&file, &measure("A", 1.0))?;
-        merge(&file, &measure("B", 2.0))?;
+        merge(&file, &measure("online-delivery", 1.0))?;
+        merge(&file, &measure("offline-accept", 1.0))?;
+        merge(&file, &measure("online-delivery", 2.0))?;
         let all: Vec<Measurement> = serde_json::from_slice(&fs::read(&file)?)?;
         fs::remove_file(&file)?;
         let values: Vec<_> = all
             .iter()
-            .map(|one| (one.row.as_str(), one.value))
+            .map(|one| (one.scenario.as_str(), one.value))
             .collect();
-        assert_eq!(values, [("A", 1.0), ("B", 2.0)]);
+        assert_eq!(values, [("offline-accept", 1.0), ("online-delivery", 2.0)]);
         Ok(())
     }
 }

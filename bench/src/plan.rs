@@ -7,50 +7,49 @@ use crate::flame_graph::{FlameGraph, ProfileKind};
 
 /// The benchmark scenarios.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-#[value(rename_all = "UPPER")]
 pub(crate) enum Scenario {
-    /// offline-accept: accepting messages for offline users.
-    A,
-    /// online-delivery: routing between nodes, with both sides online.
-    B,
-    /// idle-sessions: the cost of idle sessions.
-    C,
-    /// reconnect-storm: many users reconnect at the same time.
-    D,
-    /// failover: deliveries during a node failure.
-    E,
-    /// scaling: cost per message as queues, users, shards and bodies grow.
-    F,
-    /// cold-restart: a restart with a large data set.
-    G,
-    /// idle-cluster: the cost of an idle cluster.
-    H,
-    /// fairness: message latency during a flood by another user.
-    I,
-    /// scale-out: growing from three to six nodes with a large data set.
-    J,
-    /// groups: groups of 10, 100 and 1,000 members.
-    K,
-    /// files: uploads, downloads, and their effect on messages.
-    L,
+    /// Accepting messages for offline users.
+    OfflineAccept,
+    /// Routing between nodes, with both sides online.
+    OnlineDelivery,
+    /// The cost of idle sessions.
+    IdleSessions,
+    /// Many users reconnect at the same time.
+    ReconnectStorm,
+    /// Deliveries during a node failure.
+    Failover,
+    /// Cost per message as queues, users, shards and bodies grow.
+    Scaling,
+    /// A restart with a large data set.
+    ColdRestart,
+    /// The cost of an idle cluster.
+    IdleCluster,
+    /// Message latency during a flood by another user.
+    Fairness,
+    /// Growing from three to six nodes with a large data set.
+    ScaleOut,
+    /// Groups of 10, 100 and 1,000 members.
+    Groups,
+    /// Uploads, downloads, and their effect on messages.
+    Files,
 }
 
 impl Scenario {
-    /// Returns the letter used in tables.
+    /// Returns the name used on the command line and in results.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::A => "A",
-            Self::B => "B",
-            Self::C => "C",
-            Self::D => "D",
-            Self::E => "E",
-            Self::F => "F",
-            Self::G => "G",
-            Self::H => "H",
-            Self::I => "I",
-            Self::J => "J",
-            Self::K => "K",
-            Self::L => "L",
+            Self::OfflineAccept => "offline-accept",
+            Self::OnlineDelivery => "online-delivery",
+            Self::IdleSessions => "idle-sessions",
+            Self::ReconnectStorm => "reconnect-storm",
+            Self::Failover => "failover",
+            Self::Scaling => "scaling",
+            Self::ColdRestart => "cold-restart",
+            Self::IdleCluster => "idle-cluster",
+            Self::Fairness => "fairness",
+            Self::ScaleOut => "scale-out",
+            Self::Groups => "groups",
+            Self::Files => "files",
         }
     }
 }
@@ -62,7 +61,7 @@ pub(crate) struct Plan {
     #[arg(long)]
     pub(crate) quick: bool,
     /// Runs per scenario, each on an empty cluster; the result is the median. Defaults to 3, or 5
-    /// for fairness (I).
+    /// for fairness.
     #[arg(long)]
     runs: Option<usize>,
     /// Number of generator processes.
@@ -75,24 +74,24 @@ pub(crate) struct Plan {
     #[arg(long, default_value_t = 16)]
     pub(crate) shards: u32,
     /// Connect clients over TLS. Results are recorded separately, as `roost-tls`.
-    #[arg(long, conflicts_with = "peers")]
+    #[arg(long, conflicts_with = "baselines")]
     pub(crate) tls: bool,
-    /// Body size in bytes for offline-accept (A).
-    #[arg(long, default_value_t = 256, conflicts_with = "peers")]
+    /// Body size in bytes for offline-accept.
+    #[arg(long, default_value_t = 256, conflicts_with = "baselines")]
     pub(crate) body_bytes: usize,
-    /// Write a flame graph (SVG) of the nodes for offline-accept (A) or online-delivery (B).
+    /// Write a flame graph (SVG) of the nodes for offline-accept or online-delivery.
     /// Profiling uses CPU, so results are not saved.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["json", "peers"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["json", "baselines"])]
     flame: Option<PathBuf>,
     /// The resource that the flame graph profiles.
     #[arg(
         long,
-        value_name = "WHAT",
+        value_name = "RESOURCE",
         requires = "flame",
-        default_value = "processor"
+        default_value = "cpu"
     )]
     flame_of: ProfileKind,
-    /// GiB of bodies per node at each restart in cold-restart (G), in ascending order. Defaults to
+    /// GiB of bodies per node at each restart in cold-restart, in ascending order. Defaults to
     /// 1 and 5. All nodes share one disk.
     #[arg(long, value_delimiter = ',')]
     recover_gib: Vec<u64>,
@@ -105,7 +104,7 @@ impl Plan {
     pub(crate) fn runs(&self, scenario: Scenario) -> usize {
         let runs = match scenario {
             _ if self.quick => 1,
-            Scenario::I => 5,
+            Scenario::Fairness => 5,
             _ => 3,
         };
         self.runs.unwrap_or(runs).max(1)

@@ -11,8 +11,8 @@ use crate::measurements::{Measurement, ROOST};
 
 const BAR_WIDTH: f64 = 420.0;
 const BAR_HEIGHT: u32 = 14;
-const STYLE: &str = "body{font:14px sans-serif;margin:2em;max-width:70em}td{padding:2px 10px;vertical-align:middle}\
-                     td.n{text-align:right;white-space:nowrap}h2{margin-top:1.5em}caption{text-align:left}";
+const STYLE: &str = "body{font:14px sans-serif;margin:2em;max-width:70em}td{padding:2px \
+     10px;vertical-align:middle}td.n{text-align:right;white-space:nowrap}h2{margin-top:1.5em}caption{text-align:left}";
 
 /// Prints one line per measurement.
 #[allow(clippy::print_stdout, reason = "this is the output")]
@@ -24,8 +24,8 @@ pub(crate) fn print(measured: &[Measurement]) {
             .map(|value| format_value(*value))
             .collect();
         println!(
-            "{:2} {:10} {:44} {:>12} {:22} [{}]",
-            measurement.row,
+            "{:15} {:10} {:44} {:>12} {:22} [{}]",
+            measurement.scenario,
             measurement.system,
             measurement.metric,
             format_value(measurement.value),
@@ -47,17 +47,18 @@ pub(crate) fn write(file: &Path, measurements: &[Measurement]) -> Result<()> {
 fn render_page(measurements: &[Measurement]) -> String {
     let mut scenarios: Vec<&str> = measurements
         .iter()
-        .map(|measurement| measurement.row.as_str())
+        .map(|measurement| measurement.scenario.as_str())
         .collect();
     scenarios.dedup();
     let mut html = format!(
-        "<!doctype html><meta charset=\"utf-8\"><title>Roost: figures</title><style>{STYLE}</style>\n\
-         <h1>Roost: figures</h1>\n<p>Medians; each tick is one run. docs/PERFORMANCE.md explains the rows.</p>\n"
+        "<!doctype html><meta charset=\"utf-8\"><title>Roost benchmark \
+         results</title><style>{STYLE}</style>\n<h1>Roost benchmark results</h1>\n<p>Medians; \
+         each tick is one run. docs/PERFORMANCE.md explains the scenarios.</p>\n"
     );
     for scenario in scenarios {
         let in_scenario: Vec<&Measurement> = measurements
             .iter()
-            .filter(|measurement| measurement.row == scenario)
+            .filter(|measurement| measurement.scenario == scenario)
             .collect();
         render_section(&mut html, scenario, &in_scenario);
     }
@@ -71,7 +72,7 @@ fn render_section(html: &mut String, scenario: &str, measurements: &[&Measuremen
             metrics.push(&measurement.metric);
         }
     }
-    let _ = writeln!(html, "<h2>Row {}</h2>\n<table>", escape_html(scenario));
+    let _ = writeln!(html, "<h2>{}</h2>\n<table>", escape_html(scenario));
     for metric in metrics {
         let with_metric = measurements
             .iter()
@@ -108,7 +109,8 @@ fn render_bar(measurement: &Measurement, max: f64) -> String {
         _ => "#a0aec0",
     };
     let mut svg = format!(
-        "<svg width=\"{BAR_WIDTH}\" height=\"{BAR_HEIGHT}\"><rect width=\"{:.1}\" height=\"{BAR_HEIGHT}\" fill=\"{color}\"/>",
+        "<svg width=\"{BAR_WIDTH}\" height=\"{BAR_HEIGHT}\"><rect width=\"{:.1}\" \
+         height=\"{BAR_HEIGHT}\" fill=\"{color}\"/>",
         scale(measurement.value)
     );
     for run in &measurement.runs {
@@ -146,7 +148,7 @@ mod tests {
         let mut runs = [Run::default(), Run::default()];
         runs[0].add("a < b", "msg/s", 1.0);
         runs[1].add("a < b", "msg/s", 3.0);
-        let page = render_page(&summarize("A", ROOST, &runs));
+        let page = render_page(&summarize("offline-accept", ROOST, &runs));
         assert!(
             page.contains("a &lt; b") && page.contains("2.000 msg/s"),
             "{page}"

@@ -84,17 +84,13 @@ impl<'a> Window<'a> {
         let mut run = Run::default();
         run.add("rate", "msg/s", messages / elapsed);
         run.add("per server CPU-second", "msg/CPU-s", messages / cpu);
-        run.add("server processor", "cores", cpu / elapsed);
-        run.add(
-            "generator's share",
-            "cores",
-            own_cpu.as_secs_f64() / elapsed,
-        );
+        run.add("server CPU", "cores", cpu / elapsed);
+        run.add("generator CPU", "cores", own_cpu.as_secs_f64() / elapsed);
         add_latencies(&mut run, "accepted", &outcome.accepted);
         add_latencies(&mut run, "delivered", &outcome.delivered);
-        add_latencies(&mut run, "told", &outcome.told);
+        add_latencies(&mut run, "receipt", &outcome.receipt);
         run.add(
-            "on the wire, clients and nodes",
+            "network traffic, clients and nodes",
             "bytes per message",
             wire as f64 / messages,
         );

@@ -112,7 +112,7 @@ pub enum Event {
         /// The message id.
         id: String,
         /// The message's ref in the queue.
-        place: MessageRef,
+        message_ref: MessageRef,
     },
     /// A message was rejected.
     Rejected {
@@ -132,7 +132,7 @@ pub enum Event {
         /// The receiving client.
         client: ClientId,
         /// The entry's ref in the queue.
-        place: MessageRef,
+        message_ref: MessageRef,
         /// The sender's device.
         from: Device,
         /// The message id.
@@ -183,7 +183,7 @@ pub enum Event {
         cursor: MessageRef,
     },
     /// The sender received a receipt for a message.
-    Ticked {
+    ReceiptReceived {
         /// The client that received the receipt.
         client: ClientId,
         /// The recipient.
@@ -191,7 +191,7 @@ pub enum Event {
         /// The message id.
         id: String,
         /// The reported status.
-        tick: DeliveryStatus,
+        status: DeliveryStatus,
     },
     /// The device has received everything that can still arrive, which must include all previously
     /// accepted messages.
@@ -207,41 +207,41 @@ pub enum Event {
     /// The test changed the cluster. Informational only.
     Fault {
         /// Description of the change.
-        what: String,
+        description: String,
     },
     /// From here on, node clocks may be skewed by this much and still count as correct. A message
     /// with a TTL may expire that much earlier.
-    ClocksApart {
+    ClockSkew {
         /// The maximum skew in milliseconds.
         up_to_ms: u64,
     },
     /// Declares the queue limit. A device may then miss entries that another device of the user has
     /// acked, provided that it is notified.
-    QueueBound {
+    QueueLimit {
         /// Maximum number of entries.
         entries: u64,
     },
     /// A fault is about to be injected.
-    FaultBegins {
+    FaultStarted {
         /// The name of the fault.
         fault: String,
         /// Whether a majority of every shard's replicas stays up and connected.
         majority: bool,
         /// Whether the cluster repairs the fault automatically once it detects it.
-        mends_itself: bool,
+        is_self_healing: bool,
     },
     /// The leader of some shards is about to be killed.
-    LeaderDies {
+    LeaderKilled {
         /// The shards that it led.
         shards: Vec<u32>,
     },
     /// The fault's effect has been verified.
-    FaultProved {
+    FaultVerified {
         /// The evidence.
         proof: String,
     },
     /// The fault is about to be healed.
-    FaultEnds,
+    FaultEnded,
     /// All nodes are ready again, and all links are healthy.
     Recovered,
 }
@@ -370,7 +370,7 @@ mod tests {
         let client = history.start_client(&device, Some(message_ref));
         let delivered = Event::Delivered {
             client,
-            place: message_ref,
+            message_ref,
             from: device.clone(),
             id: "a".to_owned(),
             body: Digest::of(b"hello"),

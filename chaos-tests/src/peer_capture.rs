@@ -56,10 +56,10 @@ impl KeyLog {
             Side::Client => "CLIENT_TRAFFIC_SECRET_0",
             Side::Server => "SERVER_TRAFFIC_SECRET_0",
         };
-        let prefix = format!("{label} {} ", hex(random));
+        let prefix = format!("{label} {} ", hex::encode(random));
         let log = fs::read_to_string(&self.0).ok()?;
         let secret = log.lines().find_map(|line| line.strip_prefix(&prefix))?;
-        TrafficKeys::new(&unhex(secret)?)
+        TrafficKeys::new(&hex::decode(secret.trim()).ok()?)
     }
 }
 
@@ -163,17 +163,6 @@ fn hkdf_label(purpose: &str, length: usize) -> Vec<u8> {
     label
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let pairs = text.trim().as_bytes().chunks(2);
-    pairs
-        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -204,8 +193,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("keys");
         let secret = [7; 48];
-        let line =
-            |name: &str, secret: &[u8]| format!("{name} {} {}\n", hex(&[1; 32]), hex(secret));
+        let line = |name: &str, secret: &[u8]| {
+            format!("{name} {} {}\n", hex::encode([1; 32]), hex::encode(secret))
+        };
         let log =
             line("SERVER_TRAFFIC_SECRET_0", &[8; 48]) + &line("CLIENT_TRAFFIC_SECRET_0", &secret);
         fs::write(&file, log).unwrap();

@@ -172,7 +172,7 @@ impl RecordingClient {
                     client,
                     to,
                     id,
-                    place: message_ref,
+                    message_ref,
                 });
                 self.record_receipt(response);
             }
@@ -196,11 +196,11 @@ impl RecordingClient {
             Status::Expired => DeliveryStatus::Expired,
             Status::Accepted | Status::Rejected | Status::Unspecified => return,
         };
-        self.history.record(Event::Ticked {
+        self.history.record(Event::ReceiptReceived {
             client: self.client_id,
             to: response.to.clone(),
             id: response.id.clone(),
-            tick: status,
+            status,
         });
     }
 
@@ -240,7 +240,7 @@ impl RecordingClient {
         match &incoming {
             Incoming::Delivery(delivery) => self.history.record(Event::Delivered {
                 client,
-                place: to_message_ref(delivery.cursor()),
+                message_ref: to_message_ref(delivery.cursor()),
                 from: Device {
                     user: delivery.envelope.from.clone(),
                     device: delivery.envelope.device,

@@ -20,7 +20,7 @@ use crate::test_cluster::with_timeout;
 
 /// The stream header.
 pub const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' version='1.0' xmlns='jabber:client' \
-                          xmlns:stream='http://etherx.jabber.org/streams'>";
+     xmlns:stream='http://etherx.jabber.org/streams'>";
 
 /// Timeout for each read from the node.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);

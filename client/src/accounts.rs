@@ -32,6 +32,20 @@ use crate::tls::Trust;
 type Stub = AccountsClient<Channel>;
 
 /// Registers users and devices. Requires no credentials. Each call tries the servers in turn.
+///
+/// # Examples
+/// ```no_run
+/// use roost_client::{Accounts, NewDevice};
+///
+/// # async fn example(pin: &str) -> Result<(), Box<dyn std::error::Error>> {
+/// let accounts = Accounts::new(vec!["http://127.0.0.1:7401".to_owned()])?;
+/// let sent = accounts.request_pin("+49 151 0000 0001").await?;
+/// let device = NewDevice::begin("credentials".as_ref(), &sent.user, "laptop")?;
+/// let registration = accounts.verify_pin(&sent, pin, "", &device).await?;
+/// let (credentials, _path) = device.finish(registration.device)?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Accounts {
     calls: RpcClient,
@@ -165,6 +179,18 @@ fn basic_auth_header(credentials: &Credentials) -> String {
 
 /// Manages an account on behalf of one of its devices. A password-authenticated device can only
 /// list devices and make calls that concern other users. Each call tries the servers in turn.
+///
+/// # Examples
+/// ```no_run
+/// # use roost_client::{Accounts, Credentials};
+/// # async fn example(accounts: Accounts, credentials: Credentials)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let account = accounts.login(&credentials)?;
+/// let group = account.create_group("Friends", vec!["+4915100000002".to_owned()]).await?;
+/// println!("send messages to {}", group.group);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 pub struct AccountClient {
     pub(crate) calls: RpcClient,
@@ -418,7 +444,7 @@ impl AccountClient {
     }
 
     /// Returns which members have received and read a group message sent by this user. `seq` comes
-    /// from the message's [`Answer::message_ref`](crate::Answer::message_ref).
+    /// from the message's [`SendResult::message_ref`](crate::SendResult::message_ref).
     ///
     /// # Errors
     /// Fails if the message does not exist or no server is available.

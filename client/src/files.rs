@@ -56,7 +56,7 @@ impl AccountClient {
     /// number of bytes stored and the total size in bytes.
     ///
     /// # Errors
-    /// - [`Error::Rejected`] with `OVERSIZE_PROBABILITY` if the file exceeds the server's size
+    /// - [`Error::Rejected`] with `TOO_LARGE` if the file exceeds the server's size
     ///   limit, `QUEUE_FULL` if the user's files have reached `media.user_bytes_max`, `INVALID` if
     ///   the file is empty or changed during the upload, `NOT_FOUND` if the upload expired or was
     ///   deleted, or `FORBIDDEN` if the account is suspended.
@@ -92,11 +92,7 @@ impl AccountClient {
             height: thumb.height,
             ..File::default()
         };
-        let hex_digest: String = file
-            .digest
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let hex_digest = hex::encode(&file.digest);
         let metadata = [
             ("filetype", &file.r#type[..]),
             ("to", to),

@@ -66,7 +66,7 @@ pub struct SendResult {
     ///   to.
     /// - `QUEUE_FULL`: the recipient's queue is full.
     /// - `SENDER_QUOTA`: the sender has used up their share of the recipient's queue.
-    /// - `OVERSIZE_PROBABILITY`: the body exceeds the server's size limit.
+    /// - `TOO_LARGE`: the body exceeds the server's size limit.
     /// - `INVALID`: the id, recipient, kind or TTL is malformed.
     /// - `FORBIDDEN`: the sender may not post to the group, or may not edit or delete the related
     ///   message.
@@ -103,7 +103,7 @@ impl SendResult {
 pub struct AcceptedMessage {
     id: String,
     to: String,
-    place: Cursor,
+    message_ref: Cursor,
 }
 
 impl SendResult {
@@ -114,7 +114,7 @@ impl SendResult {
         Some(AcceptedMessage {
             id: self.id.clone(),
             to: self.to.clone(),
-            place: self.message_ref?,
+            message_ref: self.message_ref?,
         })
     }
 }
@@ -125,7 +125,7 @@ impl From<AcceptedMessage> for SendResult {
             id: accepted.id,
             to: accepted.to,
             status: Status::Accepted,
-            message_ref: Some(accepted.place),
+            message_ref: Some(accepted.message_ref),
             error: None,
             watch: 0,
         }
@@ -355,7 +355,9 @@ fn format_lock_notice(changed: &v1::LockNotice) -> String {
     };
     if changed.is_set {
         format!(
-            "{actor} set a registration lock: soon its code will be required to register your number. If this was not you, remove the device and the lock now, or register your number again"
+            "{actor} set a registration lock: soon its code will be required to register your \
+             number. If this was not you, remove the device and the lock now, or register your \
+             number again"
         )
     } else {
         format!("{actor} removed the registration lock")

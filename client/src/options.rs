@@ -131,7 +131,8 @@ impl Options {
         ];
         if limits.contains(&0) {
             return invalid(
-                "pending_max, status_waits_max and their per-conversation limits must be at least 1",
+                "pending_max, status_waits_max and their per-conversation limits must be at \
+                 least 1",
             );
         }
         if self.idle_timeout <= self.ping_interval {

@@ -31,8 +31,8 @@ pub(crate) fn config(input: &[u8]) {
 }
 
 pub(crate) fn config_seeds() -> Vec<Vec<u8>> {
-    let partial = "name = \"a\"\n[raft]\nelection_timeout_ms = 500\n[listen]\nclient = \"127.0.0.1:7400\"\n\
-                [cluster]\ninitial_nodes = [\"a:7500\", \"b:7500\"]\n";
+    let partial = "name = \"a\"\n[raft]\nelection_timeout_ms = 500\n[listen]\nclient = \
+         \"127.0.0.1:7400\"\n[cluster]\ninitial_nodes = [\"a:7500\", \"b:7500\"]\n";
     let complete = Config::default().dump();
     vec![partial.as_bytes().to_vec(), complete.into_bytes()]
 }

@@ -385,7 +385,10 @@ mod tests {
             ..Overrides::default()
         };
         let config = Config::new("roost", "/data")
-            .toml("log = \"json\"\n[limits]\nqueue_entries = 9\nqueue_bytes = 7\n[cluster]\nshards = 4")
+            .toml(
+                "log = \"json\"\n[limits]\nqueue_entries = 9\nqueue_bytes = 7\n[cluster]\nshards \
+                 = 4",
+            )
             .node(1, overrides);
         let (first, second) = (render_config(config.clone(), 1), render_config(config, 2));
         assert!(

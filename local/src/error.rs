@@ -14,7 +14,9 @@ pub enum Error {
     #[error("{0}")]
     Invalid(String),
     /// Another process is listening on an address that a node needs.
-    #[error("port {} is in use ({address}, needed by {node} for {purpose}): stop the process listening on it or choose another base port", address.port())]
+    #[error(
+        "port {} is in use ({address}, needed by {node} for {purpose}): stop the process \
+         listening on it or choose another base port", address.port())]
     PortInUse {
         /// The address that was tried.
         address: SocketAddr,
@@ -25,7 +27,8 @@ pub enum Error {
     },
     /// No port range is free for the whole cluster.
     #[error(
-        "no free port range for {nodes} nodes between {from} and {to}: stop clusters that are no longer needed"
+        "no free port range for {nodes} nodes between {from} and {to}: stop clusters that are no \
+         longer needed"
     )]
     NoFreePorts {
         /// Number of nodes that need ports.

@@ -204,7 +204,7 @@ impl WebhookHandler {
         let mut signed = format!("{}.", header("roost-timestamp")).into_bytes();
         signed.extend(&request.body);
         let signature = header("roost-signature").strip_prefix("sha256=");
-        let tag = signature.and_then(decode_hex);
+        let tag = signature.and_then(|digits| hex::decode(digits).ok());
         tag.is_some_and(|tag| hmac::verify(&self.key, &signed, &tag).is_ok())
     }
 }
@@ -280,19 +280,11 @@ fn parse_push(body: &[u8]) -> Option<PushNotification> {
     })
 }
 
-/// Decodes a hexadecimal string.
-fn decode_hex(digits: &str) -> Option<Vec<u8>> {
-    let pairs = digits.as_bytes().chunks(2);
-    let pairs = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
-    pairs.collect()
-}
-
 /// Generates a secret and writes it to a file with mode 0600.
 fn write_secret(path: &Path) -> io::Result<String> {
     let random = ring::rand::generate::<[u8; 32]>(&SystemRandom::new());
     let random = random.map_err(|_| io::Error::other("failed to generate random bytes"))?;
-    let digits = random.expose().map(|byte| format!("{byte:02x}"));
-    let secret = digits.concat();
+    let secret = hex::encode(random.expose());
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
@@ -319,7 +311,7 @@ mod tests {
         let secret = std::fs::read_to_string(sink.secret_file())?;
         let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
         let tag = hmac::sign(&key, br#"1.{"to":"a","text":"b","id":"c"}"#);
-        let tag: String = tag.as_ref().iter().map(|b| format!("{b:02x}")).collect();
+        let tag = hex::encode(tag);
         for (body, status) in [
             (r#"{"to":"a","text":"b","id":"c"}"#, "200"),
             (r#"{"to":"a","text":"x","id":"c"}"#, "401"),
@@ -327,7 +319,8 @@ mod tests {
             let address = sink.url().trim_start_matches("http://");
             let mut stream = TcpStream::connect(address.trim_end_matches('/')).await?;
             let request = format!(
-                "POST / HTTP/1.1\r\nContent-Length: {}\r\nRoost-Timestamp: 1\r\nRoost-Signature: sha256={tag}\r\n\r\n{body}",
+                "POST / HTTP/1.1\r\nContent-Length: {}\r\nRoost-Timestamp: 1\r\nRoost-Signature: \
+                 sha256={tag}\r\n\r\n{body}",
                 body.len()
             );
             stream.write_all(request.as_bytes()).await?;

@@ -33,7 +33,9 @@ fn main() {
     ) && !key.starts_with(&format!("{version}-"))
     {
         println!(
-            "cargo::error=the lockfile requires librocksdb-sys {version}, but .cargo/rocksdb.toml points to a library built for another version ({key}); run `cargo xtask rocksdb` to build the new one (once per machine)"
+            "cargo::error=the lockfile requires librocksdb-sys {version}, but \
+             .cargo/rocksdb.toml points to a library built for another version ({key}); run \
+             `cargo xtask rocksdb` to build the new one (once per machine)"
         );
     }
 }

@@ -44,14 +44,14 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
         return run(tables.current_dir(&workspace.root));
     }
     let tools: &[_] = match options {
-        options if options.contains(&"--peers") => &BASELINE_TOOLS,
+        options if options.contains(&"--baselines") => &BASELINE_TOOLS,
         options if options.iter().any(|option| option.starts_with("--flame")) => &FLAME_GRAPH_TOOLS,
         _ => &[],
     };
     let missing = tools.iter().filter(|(file, _)| !Path::new(file).exists());
     let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
     packages::install_without_services(&missing)?;
-    if options.contains(&"--tls") || options.contains(&"--peers") {
+    if options.contains(&"--tls") || options.contains(&"--baselines") {
         // OpenSSL generates the certificate.
         packages::ensure_openssl()?;
     }

@@ -57,12 +57,12 @@ fn library_dir() -> String {
 /// Returns the configuration: no encryption, no limits, and only the modules that the loads need.
 fn config_text(port: u16) -> String {
     format!(
-        "loglevel: warning\nhosts: [{}]\nauth_password_format: plain\n\
-         listen:\n  - {{port: {port}, ip: 127.0.0.1, module: ejabberd_c2s, shaper: none, backlog: 4096}}\n\
-         access_rules: {{c2s: [{{allow: all}}]}}\n\
-         shaper_rules: {{max_user_offline_messages: infinity}}\n\
-         modules:\n  mod_offline: {{access_max_user_messages: max_user_offline_messages}}\n\
-         \x20 mod_stream_mgmt: {{resume_timeout: 0}}\n",
+        "loglevel: warning\nhosts: [{}]\nauth_password_format: plain\nlisten:\n  - {{port: \
+         {port}, ip: 127.0.0.1, module: ejabberd_c2s, shaper: none, backlog: \
+         4096}}\naccess_rules: {{c2s: [{{allow: all}}]}}\nshaper_rules: \
+         {{max_user_offline_messages: infinity}}\nmodules:\n  mod_offline: \
+         {{access_max_user_messages: max_user_offline_messages}}\n\x20 mod_stream_mgmt: \
+         {{resume_timeout: 0}}\n",
         xmpp::DOMAIN
     )
 }
@@ -82,10 +82,10 @@ fn account_terms(accounts: &[Users]) -> String {
 fn join_script() -> String {
     let others: Vec<String> = (2..=NODES).map(|k| format!("'{}'", node_name(k))).collect();
     format!(
-        "First = '{}', {{ok, Accounts}} = file:consult({ACCOUNTS_FILE:?}), \
-         Add = fun({{Name, Password}}) -> ok = ejabberd_auth:try_register(Name, <<{:?}>>, Password) end, \
-         ok = rpc:call(First, lists, foreach, [Add, Accounts]), \
-         [ok = rpc:call(Node, ejabberd_cluster, join, [First]) || Node <- [{}]]",
+        "First = '{}', {{ok, Accounts}} = file:consult({ACCOUNTS_FILE:?}), Add = fun({{Name, \
+         Password}}) -> ok = ejabberd_auth:try_register(Name, <<{:?}>>, Password) end, ok = \
+         rpc:call(First, lists, foreach, [Add, Accounts]), [ok = rpc:call(Node, ejabberd_cluster, \
+         join, [First]) || Node <- [{}]]",
         node_name(1),
         xmpp::DOMAIN,
         others.join(", ")

@@ -39,7 +39,7 @@ pub(super) fn is_too_old() -> bool {
     });
     if is_old {
         progress::log(
-            "A",
+            "offline-accept",
             "skipping JetStream: nats-server 2.10 or later is required",
         );
     }
@@ -56,8 +56,9 @@ pub(super) async fn start(directory: &Path) -> Result<System> {
         let store = system.directory.join(format!("store-{k}"));
         let config = system.directory.join(format!("node-{k}.conf"));
         let text = format!(
-            "server_name: node-{k}\nlisten: 127.0.0.1:{}\njetstream {{ store_dir: \"{}\", sync_interval: always }}\n\
-             cluster {{ name: bench, listen: 127.0.0.1:{}, routes: [{}] }}\n",
+            "server_name: node-{k}\nlisten: 127.0.0.1:{}\njetstream {{ store_dir: \"{}\", \
+             sync_interval: always }}\ncluster {{ name: bench, listen: 127.0.0.1:{}, routes: [{}] \
+             }}\n",
             base + k,
             store.display(),
             base + 100 + k,

@@ -84,14 +84,17 @@ impl Baseline {
     /// Whether the scenario applies to this system.
     pub(crate) fn supports(self, scenario: Scenario) -> bool {
         match self {
-            Self::JetStream => scenario == Scenario::A && !jetstream::is_too_old(),
-            Self::RabbitMq(_) => scenario == Scenario::A,
-            Self::RoostXmppTls => scenario == Scenario::C,
-            Self::Nginx => scenario == Scenario::L,
+            Self::JetStream => scenario == Scenario::OfflineAccept && !jetstream::is_too_old(),
+            Self::RabbitMq(_) => scenario == Scenario::OfflineAccept,
+            Self::RoostXmppTls => scenario == Scenario::IdleSessions,
+            Self::Nginx => scenario == Scenario::Files,
             Self::Ejabberd | Self::Prosody | Self::RoostXmpp => {
                 matches!(
                     scenario,
-                    Scenario::A | Scenario::B | Scenario::C | Scenario::D
+                    Scenario::OfflineAccept
+                        | Scenario::OnlineDelivery
+                        | Scenario::IdleSessions
+                        | Scenario::ReconnectStorm
                 )
             }
         }
@@ -123,9 +126,9 @@ impl Baseline {
             pids: system.pids(),
         };
         match scenario {
-            Scenario::C => idle_sessions::measure(&target, plan).await,
-            Scenario::D => reconnect_storm::measure(&target, plan).await,
-            Scenario::L => {
+            Scenario::IdleSessions => idle_sessions::measure(&target, plan).await,
+            Scenario::ReconnectStorm => reconnect_storm::measure(&target, plan).await,
+            Scenario::Files => {
                 let web = FileServers {
                     servers: target.servers,
                     pids: target.pids,
@@ -146,7 +149,7 @@ impl Baseline {
         let log =
             |message: &str| progress::log(scenario.name(), &format!("{}: {message}", self.name()));
         log(match scenario {
-            Scenario::B => "a message counts once it reaches its receiver",
+            Scenario::OnlineDelivery => "a message counts once it reaches its receiver",
             _ => self.accept_guarantee(),
         });
         let syncs = self.count_syncs(target).await?;
@@ -157,7 +160,7 @@ impl Baseline {
         };
         log(&format!("{verdict} ({syncs:.1} calls per message)"));
         let loads = match scenario {
-            Scenario::B => online_delivery::loads(plan).to_vec(),
+            Scenario::OnlineDelivery => online_delivery::loads(plan).to_vec(),
             _ => vec![(
                 "",
                 offline_accept::load(self.recipients(offline_accept::RECIPIENTS), plan),
@@ -175,14 +178,14 @@ impl Baseline {
             run.extend(prefix, result.run);
         }
         run.add("sync calls, one message at a time", "per message", syncs);
-        run.add("under way, a sender", "messages", plan.window as f64);
+        run.add("in flight per sender", "messages", plan.window as f64);
         Ok(run)
     }
 
     async fn start(self, scenario: Scenario, plan: &Plan) -> Result<System> {
         let directory: &Path = &plan.data.join(self.name());
         let receivers = match scenario {
-            Scenario::B => online_delivery::RECEIVERS,
+            Scenario::OnlineDelivery => online_delivery::RECEIVERS,
             _ => offline_accept::RECIPIENTS,
         };
         let accounts = [
@@ -230,7 +233,7 @@ impl Baseline {
         let load = Load::Sends(Sends {
             senders: TRACED_SENDER,
             recipients: self.recipients(TRACED_RECIPIENT),
-            choice: RecipientChoice::Any,
+            choice: RecipientChoice::Random,
             body_bytes: TRACED_BODY_BYTES,
             pace: Pace::Window(1),
             messages: None,

@@ -26,10 +26,11 @@ pub(super) async fn start(directory: &Path) -> Result<System> {
 /// zero-copy file serving.
 fn config_text(address: &str, directory: &Path) -> String {
     format!(
-        "daemon off;\nmaster_process off;\nuser root;\npid {directory}/nginx.pid;\nerror_log {directory}/errors.log;\n\
-         events {{ }}\nhttp {{\n access_log off;\n sendfile on;\n keepalive_requests 1000000;\n\
-         client_body_temp_path {directory}/uploads;\n client_max_body_size 0;\n\
-         server {{\n listen {address};\n root {directory}/files;\n dav_methods PUT DELETE;\n }}\n}}\n",
+        "daemon off;\nmaster_process off;\nuser root;\npid {directory}/nginx.pid;\nerror_log \
+         {directory}/errors.log;\nevents {{ }}\nhttp {{\n access_log off;\n sendfile on;\n \
+         keepalive_requests 1000000;\nclient_body_temp_path {directory}/uploads;\n \
+         client_max_body_size 0;\nserver {{\n listen {address};\n root {directory}/files;\n \
+         dav_methods PUT DELETE;\n }}\n}}\n",
         directory = directory.display()
     )
 }

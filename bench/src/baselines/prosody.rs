@@ -34,11 +34,12 @@ pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System
 /// Returns the configuration: no encryption, no limits, and only the modules that the loads need.
 fn config_text(port: u16, data: &Path) -> String {
     format!(
-        "run_as_root = true\npidfile = \"{data}.pid\"\ndata_path = \"{data}\"\nlog = {{ warn = \"*console\" }}\n\
-         interfaces = {{ \"127.0.0.1\" }}\nc2s_ports = {{ {port} }}\nmodules_disabled = {{ \"s2s\" }}\n\
-         modules_enabled = {{ \"saslauth\", \"offline\", \"smacks\" }}\nstorage = \"internal\"\n\
-         authentication = \"internal_plain\"\nnetwork_settings = {{ tcp_backlog = 4096 }}\nc2s_require_encryption = false\nallow_unencrypted_plain_auth = true\n\
-         VirtualHost \"{}\"\n",
+        "run_as_root = true\npidfile = \"{data}.pid\"\ndata_path = \"{data}\"\nlog = {{ warn = \
+         \"*console\" }}\ninterfaces = {{ \"127.0.0.1\" }}\nc2s_ports = {{ {port} \
+         }}\nmodules_disabled = {{ \"s2s\" }}\nmodules_enabled = {{ \"saslauth\", \"offline\", \
+         \"smacks\" }}\nstorage = \"internal\"\nauthentication = \
+         \"internal_plain\"\nnetwork_settings = {{ tcp_backlog = 4096 }}\nc2s_require_encryption \
+         = false\nallow_unencrypted_plain_auth = true\nVirtualHost \"{}\"\n",
         xmpp::DOMAIN,
         data = data.display()
     )

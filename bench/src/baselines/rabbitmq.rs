@@ -46,9 +46,9 @@ fn spawn(system: &mut System, erlang: &Erlang, base: u16, k: u16) -> Result<()> 
     fs::create_dir_all(&node_dir)?;
     let config = node_dir.join("rabbitmq.conf");
     let text = format!(
-        "listeners.tcp.1 = 127.0.0.1:{}\nlog.file = false\nlog.console = true\nlog.console.level = warning\n\
-         cluster_formation.peer_discovery_backend = classic_config\n\
-         cluster_formation.classic_config.nodes.1 = {}\n",
+        "listeners.tcp.1 = 127.0.0.1:{}\nlog.file = false\nlog.console = true\nlog.console.level \
+         = warning\ncluster_formation.peer_discovery_backend = \
+         classic_config\ncluster_formation.classic_config.nodes.1 = {}\n",
         base + k,
         node_name(1)
     );

@@ -61,7 +61,7 @@ impl System {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| {
-                format!("failed to start {name}; install it with `cargo xtask bench --peers`")
+                format!("failed to start {name}; install it with `cargo xtask bench --baselines`")
             })?;
         self.children.push(child);
         Ok(())

@@ -64,7 +64,7 @@ pub(super) async fn open(
             let sender = Sender::new(
                 group.sender,
                 Rc::clone(&recorder),
-                Recipients::new(group.others, RecipientChoice::InTurn, 0, 1),
+                Recipients::new(group.others, RecipientChoice::RoundRobin, 0, 1),
                 groups.body_bytes,
                 CompleteOn::Delivered,
                 None,

@@ -16,7 +16,7 @@ pub(super) const OPEN_CONCURRENCY: usize = 64;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
     /// Protocol of a baseline's servers, or `None` for Roost's native protocol.
-    pub(crate) rival: Option<Protocol>,
+    pub(crate) baseline_protocol: Option<Protocol>,
     /// Servers across which senders and pairs are spread: URLs for Roost, `host:port` for
     /// baselines.
     pub(crate) servers: Vec<String>,
@@ -41,7 +41,7 @@ pub(crate) enum Load {
     Storm(Users, u64),
     /// Reliable pairs, whose sessions may break, with the total message count across all senders.
     /// Every message is tracked. Roost only.
-    Careful(Pairs, u64),
+    ReliablePairs(Pairs, u64),
     /// Messages to groups whose members are all online. Roost only.
     Groups(Groups),
 }
@@ -82,9 +82,9 @@ pub(crate) struct Groups {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum RecipientChoice {
     /// At random.
-    Any,
+    Random,
     /// Round-robin, so that all recipients get the same number of messages.
-    InTurn,
+    RoundRobin,
 }
 
 /// The senders' pacing.
@@ -147,7 +147,7 @@ impl Load {
                 parts.map(|users| Self::Storm(users, messages)).collect()
             }
             // One process is enough: these loads are small or throttled by the servers.
-            Self::Careful(..) | Self::Flood(_) | Self::Groups(_) => vec![self],
+            Self::ReliablePairs(..) | Self::Flood(_) | Self::Groups(_) => vec![self],
         }
     }
 }

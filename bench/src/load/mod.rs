@@ -108,7 +108,7 @@ async fn run_job() -> Result<()> {
 /// Opens the job's sessions.
 async fn open(job: Job, recorder: Rc<Recorder>) -> Result<Start> {
     let Job {
-        rival: baseline_protocol,
+        baseline_protocol,
         servers,
         certificate,
         load,
@@ -126,7 +126,7 @@ async fn open(job: Job, recorder: Rc<Recorder>) -> Result<Start> {
         Load::Pairs(pairs) => pairs::open(&endpoints, pairs, recorder).await,
         Load::Idle(users) => idle::open(&endpoints, users).await,
         Load::Storm(users, messages) => Ok(storm::open(endpoints, users, messages, recorder)),
-        Load::Careful(pairs, messages) => {
+        Load::ReliablePairs(pairs, messages) => {
             reliable_pairs::open(&servers, certificate, pairs, messages, recorder).await
         }
         Load::Groups(groups) => groups::open(&servers, certificate, groups, recorder).await,

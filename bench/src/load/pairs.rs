@@ -34,7 +34,7 @@ pub(super) async fn open(
             let sender = Sender::new(
                 session,
                 Rc::clone(&recorder),
-                Recipients::new(Users::new(to, 1), RecipientChoice::InTurn, 0, 1),
+                Recipients::new(Users::new(to, 1), RecipientChoice::RoundRobin, 0, 1),
                 pairs.body_bytes,
                 CompleteOn::Delivered,
                 None,

@@ -52,7 +52,8 @@ impl Receiver {
             result.with_context(|| {
                 let (received, acked) = (self.last_seq, self.acked_seq);
                 format!(
-                    "timed out with {received} of {messages} messages received and {acked} acknowledged"
+                    "timed out with {received} of {messages} messages received and {acked} \
+                     acknowledged"
                 )
             })??;
         }

@@ -16,8 +16,8 @@ impl Recipients {
         let state = match choice {
             // Multiplying by an odd constant spreads the seeds, so that no two senders make the
             // same choices.
-            RecipientChoice::Any => (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15),
-            RecipientChoice::InTurn => n * u64::from(users.count) / senders,
+            RecipientChoice::Random => (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15),
+            RecipientChoice::RoundRobin => n * u64::from(users.count) / senders,
         };
         Self {
             users,
@@ -29,12 +29,12 @@ impl Recipients {
     pub(super) fn next(&mut self) -> u32 {
         match self.choice {
             // Marsaglia's xorshift: cheap, and random enough here.
-            RecipientChoice::Any => {
+            RecipientChoice::Random => {
                 self.state ^= self.state << 13;
                 self.state ^= self.state >> 7;
                 self.state ^= self.state << 17;
             }
-            RecipientChoice::InTurn => self.state += 1,
+            RecipientChoice::RoundRobin => self.state += 1,
         }
         self.users.first + (self.state % u64::from(self.users.count)) as u32
     }

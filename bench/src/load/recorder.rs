@@ -29,7 +29,7 @@ pub(crate) struct Outcome {
     /// Latency from due time to arrival at the receiver.
     pub(crate) delivered: Latencies,
     /// Latency from due time to the sender's *delivered* receipt.
-    pub(crate) told: Latencies,
+    pub(crate) receipt: Latencies,
     /// Latency from *accepted* to arrival at the last group member.
     pub(crate) last_member: Latencies,
     /// Highest delivery latency of each reliable pair, measured from due time.
@@ -37,7 +37,7 @@ pub(crate) struct Outcome {
     /// Accepted messages that never reached the receiver of a reliable pair.
     pub(crate) lost: u64,
     /// Messages that reached the receiver of a reliable pair more than once.
-    pub(crate) twice: u64,
+    pub(crate) duplicates: u64,
 }
 
 impl Outcome {
@@ -46,11 +46,11 @@ impl Outcome {
         self.rejected += other.rejected;
         self.accepted.merge(&other.accepted);
         self.delivered.merge(&other.delivered);
-        self.told.merge(&other.told);
+        self.receipt.merge(&other.receipt);
         self.last_member.merge(&other.last_member);
         self.worst.merge(&other.worst);
         self.lost += other.lost;
-        self.twice += other.twice;
+        self.duplicates += other.duplicates;
     }
 }
 
@@ -113,11 +113,11 @@ impl Recorder {
     }
 
     pub(super) fn record_receipt(&self, due: Instant) {
-        self.outcome.borrow_mut().told.record(due.elapsed());
+        self.outcome.borrow_mut().receipt.record(due.elapsed());
     }
 
     pub(super) fn record_duplicate(&self) {
-        self.outcome.borrow_mut().twice += 1;
+        self.outcome.borrow_mut().duplicates += 1;
     }
 
     /// Records a finished reliable pair's highest delivery latency and number of lost messages.

@@ -1,4 +1,4 @@
-//! The cold-restart scenario (G): all nodes are killed (SIGKILL) with a large data set and then
+//! The cold-restart scenario: all nodes are killed (SIGKILL) with a large data set and then
 //! restarted.
 
 use std::time::{Duration, Instant};
@@ -38,16 +38,16 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         roost.cluster.wait_ready().await?;
         let elapsed = start.elapsed().as_secs_f64();
         progress::log(
-            "G",
+            "cold-restart",
             &format!("ready after {elapsed:.1} s with {size} GiB of bodies per node"),
         );
         run.add(
-            format!("ready over {size} GiB of bodies a node"),
+            format!("ready with {size} GiB of bodies per node"),
             "s",
             elapsed,
         );
         run.add(
-            format!("files of a node with {size} GiB of bodies"),
+            format!("disk usage per node with {size} GiB of bodies"),
             "GiB",
             stored_gib,
         );
@@ -61,7 +61,7 @@ pub(super) async fn fill(roost: &Roost, bytes: u64) -> Result<()> {
     let load = Load::Sends(Sends {
         senders: SENDERS,
         recipients: RECIPIENTS,
-        choice: RecipientChoice::InTurn,
+        choice: RecipientChoice::RoundRobin,
         body_bytes: BODY_BYTES,
         pace: Pace::Window(WINDOW),
         messages: Some(bytes / BODY_BYTES as u64),
@@ -70,7 +70,7 @@ pub(super) async fn fill(roost: &Roost, bytes: u64) -> Result<()> {
         if time.as_secs().is_multiple_of(5) {
             let mib = (done * BODY_BYTES as u64) >> 20;
             progress::log(
-                "G",
+                "cold-restart",
                 &format!("{:3.0} s: {mib} MiB of bodies", time.as_secs_f64()),
             );
         }

@@ -27,19 +27,15 @@ pub(super) async fn measure(
     let (mut run, outcome) = (result.run, result.outcome);
     let (messages, replicas) = (outcome.done as f64, roost.replicas());
     let rejected = outcome.rejected as f64;
-    run.add(
-        "rejected and sent again",
-        "per message",
-        rejected / messages,
-    );
+    run.add("rejected and retried", "per message", rejected / messages);
     run.add("fsyncs, all nodes", "per message", syncs / messages);
     run.add(
-        "written to disk, a replica",
+        "written to disk per replica",
         "bytes per message",
         result.written_bytes as f64 / messages / replicas,
     );
     run.add(
-        "held on disk, a replica",
+        "stored on disk per replica",
         "bytes per message",
         disk as f64 / messages / replicas,
     );

@@ -1,4 +1,4 @@
-//! The failover scenario (E): one of three nodes, with a third of the sessions and leaders, is
+//! The failover scenario: one of three nodes, with a third of the sessions and leaders, is
 //! killed (SIGKILL) under load.
 
 use std::time::Duration;
@@ -34,29 +34,29 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         pace: Pace::PerSecond(MESSAGES_PER_SECOND),
     };
     let messages = MESSAGES_PER_SECOND * (BEFORE_KILL + AFTER_KILL).as_secs_f64();
-    let load = Load::Careful(pairs, messages as u64);
+    let load = Load::ReliablePairs(pairs, messages as u64);
     let mut fleet = Fleet::start(&roost.target(), load, 1).await?;
     fleet.broadcast(Order::Go).await?;
     let log_progress = |time: Duration, done: u64| {
         progress::log(
-            "E",
+            "failover",
             &format!("{:3.0} s: {done} delivered", time.as_secs_f64()),
         );
     };
     fleet.run_for(BEFORE_KILL, log_progress).await?;
     roost.cluster.node_mut(VICTIM).kill().await?;
-    progress::log("E", &format!("killed node-{VICTIM}"));
+    progress::log("failover", &format!("killed node-{VICTIM}"));
     fleet.wait_finished(FINISH_TIMEOUT, log_progress).await?;
     let total = fleet.stop().await?;
     roost.stop().await?;
 
     let mut run = Run::default();
     run.add("accepted and lost", "messages", total.lost as f64);
-    run.add("handed over twice", "messages", total.twice as f64);
+    run.add("duplicates", "messages", total.duplicates as f64);
     run.add("delivered", "messages", total.done as f64);
     for (name, quantile) in [("p50", 0.5), ("p99", 0.99)] {
         let gap = total.worst.quantile_ms(quantile) / 1000.0;
-        run.add(format!("longest wait of a pair {name}"), "s", gap);
+        run.add(format!("longest wait per pair {name}"), "s", gap);
     }
     run.add("delivered p50", "ms", total.delivered.quantile_ms(0.5));
     run.add("delivered p99", "ms", total.delivered.quantile_ms(0.99));

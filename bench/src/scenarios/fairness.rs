@@ -1,4 +1,4 @@
-//! The fairness scenario (I): messages between online users, first on a quiet cluster, and then
+//! The fairness scenario: messages between online users, first on a quiet cluster, and then
 //! while another user floods it from many connections as fast as the nodes can read.
 //!
 //! The nodes use the default per-user limits. Both measurements of a run use the same cluster, so
@@ -37,7 +37,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         roost.add_users(users).await?;
     }
     let quiet = measure(&roost, 0, plan).await?;
-    progress::log("I", "starting the flood");
+    progress::log("fairness", "starting the flood");
     let mut flood = Fleet::start(&roost.target(), flood(), 1).await?;
     flood.broadcast(Order::Go).await?;
     let flooded = measure(&roost, 1, plan).await?;
@@ -48,9 +48,9 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let (quiet_ms, flooded_ms) = (p99_ms(&quiet.delivered), p99_ms(&flooded.delivered));
     let mut run = Run::default();
     run.add("delivered p99", "ms", quiet_ms);
-    run.add("delivered p99 beside a flood", "ms", flooded_ms);
+    run.add("delivered p99 during a flood", "ms", flooded_ms);
     run.add(
-        "p99 beside a flood, of that alone",
+        "p99 ratio, flooded to quiet",
         "times",
         flooded_ms / quiet_ms,
     );
@@ -67,7 +67,7 @@ pub(super) async fn measure(roost: &Roost, n: u32, plan: &Plan) -> Result<Outcom
         pace: Pace::PerSecond(MESSAGES_PER_SECOND),
     });
     let target = roost.target();
-    let window = Window::open("I", &target, pairs, plan).await?;
+    let window = Window::open("fairness", &target, pairs, plan).await?;
     Ok(window.measure().await?.outcome)
 }
 
@@ -75,7 +75,7 @@ fn flood() -> Load {
     Load::Flood(Sends {
         senders: FLOODERS,
         recipients: FLOOD_RECIPIENTS,
-        choice: RecipientChoice::Any,
+        choice: RecipientChoice::Random,
         body_bytes: BODY_BYTES,
         pace: Pace::Window(FLOOD_WINDOW),
         messages: None,

@@ -1,4 +1,4 @@
-//! The files scenario (L): the cost of uploads and downloads compared with nginx, which stores one
+//! The files scenario: the cost of uploads and downloads compared with nginx, which stores one
 //! copy and does not sync it; the memory used by slow uploads; and the effect of fast uploads on
 //! other users' messages.
 
@@ -61,7 +61,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     roost.stop().await?;
 
     let (roost, web) = start(plan, "").await?;
-    progress::log("L", "slow uploads");
+    progress::log("files", "slow uploads");
     let before = procfs::usage(&web.pids)?.memory_bytes;
     let mut slow = JoinSet::new();
     for number in 0..SLOW_UPLOADS {
@@ -77,7 +77,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         .saturating_sub(before);
     slow.shutdown().await;
     let kib = growth as f64 / 1024.0 / SLOW_UPLOADS as f64;
-    run.add("memory of all nodes for a slow upload", "KiB", kib);
+    run.add("memory per slow upload, all nodes", "KiB", kib);
     roost.stop().await?;
 
     // Use a new cluster, because data from the slow uploads is still being written back to disk.
@@ -87,7 +87,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     }
 
     let quiet = fairness::measure(&roost, 0, plan).await?;
-    progress::log("L", "starting the uploads");
+    progress::log("files", "starting the uploads");
     let (transfers, start) = (Transfers::start(&web, Kind::Upload), Instant::now());
     let loaded = fairness::measure(&roost, 1, plan).await?;
     let rate = transfers.bytes() as f64 / 1e6 / start.elapsed().as_secs_f64();
@@ -95,8 +95,8 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     roost.stop().await?;
     let [quiet_ms, loaded_ms] = [quiet, loaded].map(|outcome| outcome.delivered.quantile_ms(0.99));
     run.add("others' delivered p99", "ms", quiet_ms);
-    run.add("others' delivered p99 beside uploads", "ms", loaded_ms);
-    run.add("rate of these uploads", "MB/s", rate);
+    run.add("others' delivered p99 during uploads", "ms", loaded_ms);
+    run.add("rate of concurrent uploads", "MB/s", rate);
     Ok(run)
 }
 
@@ -104,7 +104,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 pub(crate) async fn measure(web: &Arc<FileServers>, plan: &Plan) -> Result<Run> {
     let mut run = Run::default();
     for (kind, name) in [(Kind::Upload, "upload"), (Kind::Download, "download")] {
-        progress::log("L", name);
+        progress::log("files", name);
         let transfers = Transfers::start(web, kind);
         sleep(plan.warm_up()).await;
         let before = (procfs::usage(&web.pids)?.cpu, transfers.bytes());

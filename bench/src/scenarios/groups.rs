@@ -1,4 +1,4 @@
-//! The groups scenario (K): messages to groups whose members are all online. Measures the cost per
+//! The groups scenario: messages to groups whose members are all online. Measures the cost per
 //! delivery relative to one-to-one messages, the latency to the last member, and the effect of a
 //! large busy group on other users.
 
@@ -44,7 +44,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     };
     let (one_to_one, _) = measure(&roost, individual, 1, plan).await?;
     let deliveries = "deliveries per server CPU-second";
-    run.add(format!("one to one: {deliveries}"), "1/CPU-s", one_to_one);
+    run.add(format!("one-to-one: {deliveries}"), "1/CPU-s", one_to_one);
     for size in SIZES {
         let others = size - 1;
         let busy = group_load(next_members(), size, Pace::Window(WINDOW));
@@ -55,7 +55,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
             per_cpu,
         );
         run.add(
-            format!("groups of {size}: of those one to one"),
+            format!("groups of {size}: ratio to one-to-one"),
             "times",
             per_cpu / one_to_one,
         );
@@ -82,7 +82,7 @@ async fn measure_with_busy_group(roost: &Roost, members: Users, plan: &Plan) -> 
     roost.add_users(fairness::RECEIVERS).await?;
     roost.add_users(members).await?;
     let quiet = fairness::measure(roost, 0, plan).await?;
-    progress::log("K", "starting load on a large group");
+    progress::log("groups", "starting load on a large group");
     let busy = Load::Groups(group_load(
         members,
         members.count,
@@ -95,7 +95,7 @@ async fn measure_with_busy_group(roost: &Roost, members: Users, plan: &Plan) -> 
     let [quiet_ms, loaded_ms] = [quiet, loaded].map(|outcome| outcome.delivered.quantile_ms(0.99));
     let mut run = Run::default();
     run.add("others' delivered p99", "ms", quiet_ms);
-    run.add("others' delivered p99 beside a busy group", "ms", loaded_ms);
+    run.add("others' delivered p99 with a busy group", "ms", loaded_ms);
     Ok(run)
 }
 
@@ -118,7 +118,7 @@ async fn measure(
 ) -> Result<(f64, Outcome)> {
     roost.add_users(groups.members).await?;
     let target = roost.target();
-    let window = Window::open("K", &target, Load::Groups(groups), plan).await?;
+    let window = Window::open("groups", &target, Load::Groups(groups), plan).await?;
     let result = window.measure().await?;
     let messages = result.run.get("per server CPU-second");
     let messages = messages.context("every window reports this metric")?;

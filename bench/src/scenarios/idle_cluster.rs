@@ -1,4 +1,4 @@
-//! The idle-cluster scenario (H): CPU time and inter-node traffic of a cluster without connected
+//! The idle-cluster scenario: CPU time and inter-node traffic of a cluster without connected
 //! users.
 
 use std::time::{Duration, Instant};
@@ -22,26 +22,22 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     for (shards, node) in [(few, &with_few), (many, &with_many)] {
         let mut add =
             |metric: &str, unit, value| run.add(format!("{shards} shards: {metric}"), unit, value);
-        add("processor, a node", "% of a core", 100.0 * node.cores);
-        add("on the wire, a node", "bytes/s", node.wire_bytes_per_s);
-        add("memory, a node", "MiB", mib(node.memory_bytes as u64));
+        add("CPU per node", "% of a core", 100.0 * node.cores);
+        add("network traffic per node", "bytes/s", node.wire_bytes_per_s);
+        add("memory per node", "MiB", mib(node.memory_bytes as u64));
     }
     // Every node has a replica of every shard.
     let extra_replicas = f64::from(many - few);
     let per_replica =
         |field: fn(&NodeUsage) -> f64| (field(&with_many) - field(&with_few)) / extra_replicas;
+    run.add("CPU per replica", "cores", per_replica(|node| node.cores));
     run.add(
-        "processor, a replica",
-        "cores",
-        per_replica(|node| node.cores),
-    );
-    run.add(
-        "on the wire, a replica",
+        "network traffic per replica",
         "bytes/s",
         per_replica(|node| node.wire_bytes_per_s),
     );
     run.add(
-        "memory, a replica",
+        "memory per replica",
         "bytes",
         per_replica(|node| node.memory_bytes),
     );
@@ -56,7 +52,10 @@ struct NodeUsage {
 }
 
 async fn measure(plan: &Plan, shards: u32) -> Result<NodeUsage> {
-    progress::log("H", &format!("{shards} shards, no users connected"));
+    progress::log(
+        "idle-cluster",
+        &format!("{shards} shards, no users connected"),
+    );
     let roost = Roost::start(plan, shards).await?;
     tokio::time::sleep(SETTLE_TIME).await;
     let pids = roost.target().pids;

@@ -1,4 +1,4 @@
-//! The idle-sessions scenario (C): the cost of an attached, idle session.
+//! The idle-sessions scenario: the cost of an attached, idle session.
 
 use std::time::{Duration, Instant};
 
@@ -43,7 +43,10 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let mut fleet = Fleet::start(target, Load::Idle(users), plan.processes).await?;
     let opened = start.elapsed();
     let open = usage(pids)?;
-    progress::log("C", &format!("opened {sessions} sessions in {opened:.1?}"));
+    progress::log(
+        "idle-sessions",
+        &format!("opened {sessions} sessions in {opened:.1?}"),
+    );
     fleet.broadcast(Order::Go).await?;
     fleet.run_for(SETTLE_TIME, |_, _| ()).await?;
     let settled = usage(pids)?;
@@ -56,19 +59,15 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let login = open.cpu - before.cpu;
     let idle = after.cpu - settled.cpu;
     let mut run = Run::default();
-    run.add("memory of a session", "bytes", growth as f64 / count);
-    run.add(
-        "processor of a login",
-        "ms",
-        login.as_secs_f64() * 1000.0 / count,
-    );
+    run.add("memory per session", "bytes", growth as f64 / count);
+    run.add("CPU per login", "ms", login.as_secs_f64() * 1000.0 / count);
     run.add(
         "logins per server CPU-second",
         "logins/CPU-s",
         count / login.as_secs_f64(),
     );
     run.add(
-        "processor while idle, all nodes",
+        "CPU while idle, all nodes",
         "cores",
         idle.as_secs_f64() / plan.measure_duration().as_secs_f64(),
     );

@@ -26,17 +26,17 @@ use crate::plan::{Plan, Scenario};
 /// Fails if the cluster or a generator fails, in which case the scenario has no results.
 pub(crate) async fn run(scenario: Scenario, plan: &Plan) -> Result<Run> {
     match scenario {
-        Scenario::A => offline_accept::run(plan).await,
-        Scenario::B => online_delivery::run(plan).await,
-        Scenario::C => idle_sessions::run(plan).await,
-        Scenario::D => reconnect_storm::run(plan).await,
-        Scenario::E => failover::run(plan).await,
-        Scenario::F => scaling::run(plan).await,
-        Scenario::G => cold_restart::run(plan).await,
-        Scenario::H => idle_cluster::run(plan).await,
-        Scenario::I => fairness::run(plan).await,
-        Scenario::J => scale_out::run(plan).await,
-        Scenario::K => groups::run(plan).await,
-        Scenario::L => files::run(plan).await,
+        Scenario::OfflineAccept => offline_accept::run(plan).await,
+        Scenario::OnlineDelivery => online_delivery::run(plan).await,
+        Scenario::IdleSessions => idle_sessions::run(plan).await,
+        Scenario::ReconnectStorm => reconnect_storm::run(plan).await,
+        Scenario::Failover => failover::run(plan).await,
+        Scenario::Scaling => scaling::run(plan).await,
+        Scenario::ColdRestart => cold_restart::run(plan).await,
+        Scenario::IdleCluster => idle_cluster::run(plan).await,
+        Scenario::Fairness => fairness::run(plan).await,
+        Scenario::ScaleOut => scale_out::run(plan).await,
+        Scenario::Groups => groups::run(plan).await,
+        Scenario::Files => files::run(plan).await,
     }
 }

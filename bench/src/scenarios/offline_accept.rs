@@ -1,4 +1,4 @@
-//! The offline-accept scenario (A): messages to offline users, at saturation.
+//! The offline-accept scenario: messages to offline users, at saturation.
 
 use anyhow::Result;
 
@@ -15,11 +15,15 @@ pub(crate) const RECIPIENTS: Users = Users::new(0, 20_000);
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
-    progress::log("A", &format!("adding {} accounts", RECIPIENTS.count));
+    progress::log(
+        "offline-accept",
+        &format!("adding {} accounts", RECIPIENTS.count),
+    );
     roost.add_users(SENDERS).await?;
     roost.add_users(RECIPIENTS).await?;
-    let (mut run, _) = cost::measure("A", &roost, load(RECIPIENTS, plan), plan).await?;
-    run.add("under way, a sender", "messages", plan.window as f64);
+    let (mut run, _) =
+        cost::measure("offline-accept", &roost, load(RECIPIENTS, plan), plan).await?;
+    run.add("in flight per sender", "messages", plan.window as f64);
     roost.stop().await?;
     Ok(run)
 }
@@ -29,7 +33,7 @@ pub(crate) fn load(recipients: Users, plan: &Plan) -> Load {
     Load::Sends(Sends {
         senders: SENDERS,
         recipients,
-        choice: RecipientChoice::Any,
+        choice: RecipientChoice::Random,
         body_bytes: plan.body_bytes,
         pace: Pace::Window(plan.window),
         messages: None,

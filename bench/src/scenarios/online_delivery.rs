@@ -1,4 +1,4 @@
-//! The online-delivery scenario (B): messages between online users on different nodes, at
+//! The online-delivery scenario: messages between online users on different nodes, at
 //! saturation and at 1,000 per second.
 //!
 //! A message counts once its sender has received *delivered*. By then the message has been
@@ -27,10 +27,10 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     roost.add_users(RECEIVERS).await?;
     let mut run = Run::default();
     for (prefix, load) in loads(plan) {
-        let (measured, _) = cost::measure("B", &roost, load, plan).await?;
+        let (measured, _) = cost::measure("online-delivery", &roost, load, plan).await?;
         run.extend(prefix, measured);
     }
-    run.add("under way, a sender", "messages", plan.window as f64);
+    run.add("in flight per sender", "messages", plan.window as f64);
     roost.stop().await?;
     Ok(run)
 }

@@ -1,4 +1,4 @@
-//! The reconnect-storm scenario (D): many users with queued messages connect simultaneously.
+//! The reconnect-storm scenario: many users with queued messages connect simultaneously.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,7 +45,7 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let fill = Load::Sends(Sends {
         senders: SENDERS,
         recipients: users,
-        choice: RecipientChoice::InTurn,
+        choice: RecipientChoice::RoundRobin,
         body_bytes: BODY_BYTES,
         pace: Pace::Window(plan.window),
         messages: Some(MESSAGES_PER_USER * u64::from(users.count)),
@@ -81,20 +81,20 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let mut run = Run::default();
     run.add("all delivered and acknowledged", "s", elapsed.as_secs_f64());
     run.add(
-        "memory grown",
+        "memory growth",
         "MiB",
         mib(peak_bytes.saturating_sub(before.memory_bytes)),
     );
-    run.add("server processor", "CPU-s", cpu);
+    run.add("server CPU", "CPU-s", cpu);
     run.add("per server CPU-second", "msg/CPU-s", messages / cpu);
     run.add("users", "users", f64::from(users.count));
-    run.add("sent to another node", "sessions", total.rejected as f64);
+    run.add("redirected", "sessions", total.rejected as f64);
     Ok(run)
 }
 
 fn log_progress(time: Duration, done: u64, status: &str) {
     progress::log(
-        "D",
+        "reconnect-storm",
         &format!("{:3.0} s: {done} {status}", time.as_secs_f64()),
     );
 }

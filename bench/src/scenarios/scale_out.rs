@@ -1,4 +1,4 @@
-//! The scale-out scenario (J): a cluster with a large backlog grows from three to six nodes. The
+//! The scale-out scenario: a cluster with a large backlog grows from three to six nodes. The
 //! new nodes receive half of all replicas.
 
 use std::time::{Duration, Instant};
@@ -41,7 +41,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     cold_restart::fill(&roost, gib * GIB).await?;
     let before_ms = measure_p99_ms(&roost, 0, plan).await?;
 
-    progress::log("J", "adding three nodes");
+    progress::log("scale-out", "adding three nodes");
     let start = Instant::now();
     for k in NODES + 1..=FINAL_NODES {
         roost.cluster.node_mut(k).start()?;
@@ -55,7 +55,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 
     let mut run = Run::default();
     run.add(
-        format!("6 nodes in use over {gib} GiB of bodies"),
+        format!("6 nodes in use with {gib} GiB of bodies"),
         "s",
         elapsed,
     );
@@ -63,7 +63,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     // Each body has three copies, and half of all copies move.
     run.add("bodies that must move", "GiB", gib as f64 * 3.0 / 2.0);
     run.add("delivered p99 before", "ms", before_ms);
-    run.add("delivered p99 meanwhile", "ms", during_ms);
+    run.add("delivered p99 during", "ms", during_ms);
     run.add("delivered p99 after", "ms", after_ms);
     Ok(run)
 }
@@ -90,7 +90,7 @@ async fn measure_p99_ms(roost: &Roost, phase: u32, plan: &Plan) -> Result<f64> {
     });
     let mut target = roost.target();
     target.servers.truncate(NODES.into());
-    let window = Window::open("J", &target, load, plan).await?;
+    let window = Window::open("scale-out", &target, load, plan).await?;
     let outcome = window.measure().await?.outcome;
     Ok(outcome.delivered.quantile_ms(0.99))
 }
@@ -121,7 +121,7 @@ async fn wait_balanced(roost: &Roost) -> Result<()> {
             "{:3.0} s: replicas per node {replicas:?}",
             time.as_secs_f64()
         );
-        progress::log("J", &message);
+        progress::log("scale-out", &message);
         sleep(Duration::from_secs(1)).await;
     }
 }

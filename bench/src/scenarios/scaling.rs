@@ -1,4 +1,4 @@
-//! The scaling scenario (F): cost per message as the data and the cluster grow. Every result is in
+//! The scaling scenario: cost per message as the data and the cluster grow. Every result is in
 //! messages per server CPU-second, as in offline-accept.
 
 use std::time::Duration;
@@ -85,13 +85,13 @@ async fn measure_queue_depths(
     for depth in depths {
         let target_entries = depth * u64::from(users);
         let fill = Load::Sends(Sends {
-            choice: RecipientChoice::InTurn,
+            choice: RecipientChoice::RoundRobin,
             messages: Some(target_entries.saturating_sub(filled)),
             ..load
         });
         let log_progress = |_, done| {
             let label = format!("{done} queued, target depth {depth}");
-            progress::log("F", &label);
+            progress::log("scaling", &label);
         };
         Fleet::run_to_completion(&roost.target(), fill, FILL_TIMEOUT, log_progress).await?;
         let label = format!("{users} queues of {depth} entries");
@@ -101,7 +101,7 @@ async fn measure_queue_depths(
 }
 
 async fn start(plan: &Plan, shards: u32, users: u32) -> Result<Roost> {
-    progress::log("F", &format!("{shards} shards, {users} users"));
+    progress::log("scaling", &format!("{shards} shards, {users} users"));
     let roost = Roost::start(plan, shards).await?;
     roost.add_users(SENDERS).await?;
     roost.add_users(Users::new(0, users)).await?;
@@ -112,7 +112,7 @@ fn sends(users: u32, body_bytes: usize, window: usize) -> Sends {
     Sends {
         senders: SENDERS,
         recipients: Users::new(0, users),
-        choice: RecipientChoice::Any,
+        choice: RecipientChoice::Random,
         body_bytes,
         pace: Pace::Window(window),
         messages: None,
@@ -127,7 +127,7 @@ async fn measure_step(
     load: Sends,
     plan: &Plan,
 ) -> Result<u64> {
-    let (measured, outcome) = cost::measure("F", roost, Load::Sends(load), plan).await?;
+    let (measured, outcome) = cost::measure("scaling", roost, Load::Sends(load), plan).await?;
     let per_cpu = measured.get("per server CPU-second").unwrap_or_default();
     run.add(label, "msg/CPU-s", per_cpu);
     let warm_up_ratio = plan.warm_up().as_secs_f64() / plan.measure_duration().as_secs_f64();

@@ -18,9 +18,9 @@ const GOALS: &str = include_str!("../../goals.toml");
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Figure {
-    row: String,
+    scenario: String,
     metric: String,
-    what: String,
+    description: String,
     /// The initial goal and the next goal.
     #[serde(default = "no_goals")]
     goals: [String; 2],
@@ -46,7 +46,7 @@ const GROWTH_AXES: [(&str, &str, &str); 5] = [
     ("16 queues of ", " entries", "entries in each of 16 queues"),
     ("", " users", "users"),
     ("", " shards", "shards"),
-    ("bodies of ", " bytes", "bytes of a body"),
+    ("bodies of ", " bytes", "body size in bytes"),
 ];
 
 /// Renders the table of Roost's results and goals.
@@ -55,14 +55,24 @@ const GROWTH_AXES: [(&str, &str, &str); 5] = [
 /// Fails if `goals.toml` is malformed.
 pub(super) fn goals(measured: &[Measurement]) -> Result<String> {
     let file: GoalsFile = toml::from_str(GOALS).context("bench/goals.toml")?;
-    let headings = ["row", "figure", "median", "runs", "first goal", "next goal"];
+    let headings = [
+        "scenario",
+        "metric",
+        "median",
+        "runs",
+        "first goal",
+        "next goal",
+    ];
     let mut table = Table::new(&headings);
     for figure in file.figure {
-        let found = find(measured, &figure.row, ROOST, &figure.metric);
+        let found = find(measured, &figure.scenario, ROOST, &figure.metric);
         let median = found.map_or_else(|| "not measured".to_owned(), format_value);
         let runs = found.map(format_runs).unwrap_or_default();
         let [first, next] = figure.goals;
-        table.row(&figure.row, [figure.what, median, runs, first, next]);
+        table.row(
+            &figure.scenario,
+            [figure.description, median, runs, first, next],
+        );
     }
     Ok(table.finish())
 }
@@ -70,10 +80,10 @@ pub(super) fn goals(measured: &[Measurement]) -> Result<String> {
 /// Renders the table of cost per message as the data and the cluster grow.
 pub(super) fn growth(measured: &[Measurement]) -> String {
     let headings = [
-        "what grows",
-        "from, to",
+        "dimension",
+        "values",
         "messages per server CPU-second",
-        "lowest as a share of highest",
+        "lowest relative to highest",
     ];
     let mut table = Table::new(&headings);
     for (steps, axis) in growth_series(measured) {
@@ -105,7 +115,7 @@ pub(super) fn growth_plots(measured: &[Measurement]) -> String {
 
 /// Returns the steps of each dimension, in measurement order.
 fn growth_series(measured: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static str)> {
-    let is_scaling = |result: &&Measurement| result.row == "F" && result.system == ROOST;
+    let is_scaling = |result: &&Measurement| result.scenario == "scaling" && result.system == ROOST;
     let steps = |prefix: &str, suffix: &str| {
         let figures = measured.iter().filter(is_scaling);
         let steps = figures.filter_map(|result| {
@@ -125,14 +135,14 @@ fn growth_series(measured: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static st
 pub(super) fn systems(measured: &[Measurement]) -> String {
     let headings = [
         "system",
-        "A: messages per server CPU-second (runs)",
-        "of Roost's",
+        "offline-accept: messages per server CPU-second (runs)",
+        "relative to Roost",
         "sync calls, one message at a time",
-        "B: messages per server CPU-second (runs)",
-        "of Roost's",
-        "B at 1,000/s: delivered p50 / p99",
-        "C: idle session",
-        "D: all delivered",
+        "online-delivery: messages per server CPU-second (runs)",
+        "relative to Roost",
+        "online-delivery at 1,000/s: delivered p50 / p99",
+        "idle-sessions: memory per session",
+        "reconnect-storm: all delivered",
     ];
     let mut table = Table::new(&headings);
     for system in system_names(measured) {
@@ -156,19 +166,19 @@ pub(super) fn systems(measured: &[Measurement]) -> String {
             // Not measured here, but verified by a test that traces the nodes: a response is sent
             // only after two syncs.
             ROOST => "2 or more".to_owned(),
-            _ => cell("A", "sync calls, one message at a time"),
+            _ => cell("offline-accept", "sync calls, one message at a time"),
         };
         let latency = ["1,000/s: delivered p50", "1,000/s: delivered p99"];
-        let [p50, p99] = latency.map(|metric| cell("B", metric));
+        let [p50, p99] = latency.map(|metric| cell("online-delivery", metric));
         let cells = [
-            rate("A"),
-            ratio("A"),
+            rate("offline-accept"),
+            ratio("offline-accept"),
             syncs,
-            rate("B"),
-            ratio("B"),
+            rate("online-delivery"),
+            ratio("online-delivery"),
             format!("{p50} / {p99}"),
-            cell("C", "memory of a session"),
-            cell("D", "all delivered and acknowledged"),
+            cell("idle-sessions", "memory per session"),
+            cell("reconnect-storm", "all delivered and acknowledged"),
         ];
         table.row(&format!("`{system}`"), cells);
     }
@@ -177,15 +187,17 @@ pub(super) fn systems(measured: &[Measurement]) -> String {
 
 /// Renders the system comparison as charts, for offline-accept and online-delivery.
 pub(super) fn systems_plots(measured: &[Measurement]) -> String {
-    let plots = ["A", "B"].into_iter().filter_map(|scenario| {
-        let rate = |system| Some((system, find(measured, scenario, system, RATE)?.value));
-        let rates: Vec<(&str, f64)> = system_names(measured)
-            .into_iter()
-            .filter_map(rate)
-            .collect();
-        let title = format!("Row {scenario}: messages per server CPU-second");
-        (rates.len() > 1).then(|| plot(&title, &rates, "xychart-beta horizontal"))
-    });
+    let plots = ["offline-accept", "online-delivery"]
+        .into_iter()
+        .filter_map(|scenario| {
+            let rate = |system| Some((system, find(measured, scenario, system, RATE)?.value));
+            let rates: Vec<(&str, f64)> = system_names(measured)
+                .into_iter()
+                .filter_map(rate)
+                .collect();
+            let title = format!("{scenario}: messages per server CPU-second");
+            (rates.len() > 1).then(|| plot(&title, &rates, "xychart-beta horizontal"))
+        });
     plots.collect::<Vec<_>>().join("\n")
 }
 
@@ -224,7 +236,8 @@ fn plot(title: &str, steps: &[(&str, f64)], kind: &str) -> String {
     let mut plot = String::new();
     let _ = writeln!(
         plot,
-        "```mermaid\n{kind}\n    title \"{title}\"\n    x-axis [{}]\n    y-axis 0 --> {:.0}\n    bar [{}]\n```",
+        "```mermaid\n{kind}\n    title \"{title}\"\n    x-axis [{}]\n    y-axis 0 --> {:.0}\n    \
+         bar [{}]\n```",
         names.join(", "),
         max * 1.1,
         values.join(", ")
@@ -263,8 +276,8 @@ mod tests {
     #[test]
     fn compares_systems_with_roost() {
         let all = [
-            measurement("A", "other", RATE, 2_500.0),
-            measurement("A", ROOST, RATE, 5_000.0),
+            measurement("offline-accept", "other", RATE, 2_500.0),
+            measurement("offline-accept", ROOST, RATE, 5_000.0),
         ];
         let table = systems(&all);
         let lines: Vec<&str> = table.lines().skip(2).collect();
@@ -282,9 +295,9 @@ mod tests {
     #[test]
     fn growth_table_shows_lowest_to_highest_ratio() {
         let all = [
-            measurement("F", ROOST, "8 shards", 100.0),
-            measurement("F", ROOST, "128 shards", 90.0),
-            measurement("F", ROOST, "1000 users", 50.0),
+            measurement("scaling", ROOST, "8 shards", 100.0),
+            measurement("scaling", ROOST, "128 shards", 90.0),
+            measurement("scaling", ROOST, "1000 users", 50.0),
         ];
         let table = growth(&all);
         assert!(

@@ -240,8 +240,8 @@ mod tests {
     #[test]
     fn parses_acks_and_bodies() -> Result<()> {
         let stanzas = read(
-            "<a h='17' xmlns='urn:xmpp:sm:3'/>\
-             <message type='chat'><delay>no</delay><body>aGk=</body><x><body>no</body></x></message>",
+            "<a h='17' xmlns='urn:xmpp:sm:3'/><message \
+             type='chat'><delay>no</delay><body>aGk=</body><x><body>no</body></x></message>",
         )?;
         assert_eq!(
             (stanzas[0].name.as_str(), stanzas[0].handled),

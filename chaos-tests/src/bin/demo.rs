@@ -64,7 +64,8 @@ async fn run_demo() -> Result<()> {
     let deliveries = listener.receive(MESSAGES, STEP_TIMEOUT).await?;
     check_order(&deliveries)?;
     narrator.print(format_args!(
-        "Bob came online via node-{surviving_node}: all {MESSAGES} arrived exactly once and in order"
+        "Bob came online via node-{surviving_node}: all {MESSAGES} arrived exactly once and in \
+         order"
     ));
     check_receipts(
         &cluster,

@@ -95,7 +95,7 @@ fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
             violations.push(Violation::SeqReused {
                 message: message.clone(),
                 first: first.clone(),
-                place: message_ref,
+                message_ref,
             });
         }
     }

@@ -108,7 +108,8 @@ impl Group {
             match all.get(&seq) {
                 Some(LogEntry::GuestMembership(joined)) => ensure!(
                     is_member == *joined,
-                    "seq {seq}: the others were notified that the guest's membership is {joined}, but the guest's log disagrees"
+                    "seq {seq}: the others were notified that the guest's membership is \
+                     {joined}, but the guest's log disagrees"
                 ),
                 Some(LogEntry::Message { from, id }) => {
                     for (log, writer) in logs.iter().zip(&self.writers) {
@@ -120,7 +121,8 @@ impl Group {
                     }
                     ensure!(
                         guest_entry.is_some() == is_member,
-                        "{id} from {from} at seq {seq}: delivery to the guest contradicts its membership ({is_member})"
+                        "{id} from {from} at seq {seq}: delivery to the guest contradicts its \
+                         membership ({is_member})"
                     );
                 }
                 Some(LogEntry::Other) | None => {}

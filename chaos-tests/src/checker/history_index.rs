@@ -114,15 +114,15 @@ impl HistoryIndex {
             Event::DeviceAdded { device } => self.lifecycle_mut(device).added = Some(time),
             Event::DeviceRemoved { device } => self.lifecycle_mut(device).removed = Some(time),
             Event::Drained { device } => self.lifecycle_mut(device).drained = Some(time),
-            Event::ClocksApart { up_to_ms } => {
+            Event::ClockSkew { up_to_ms } => {
                 self.clock_skew.get_or_insert((time, *up_to_ms));
             }
-            Event::QueueBound { entries } => self.queue_entries_max = Some(*entries),
+            Event::QueueLimit { entries } => self.queue_entries_max = Some(*entries),
             Event::Fault { .. }
-            | Event::FaultBegins { .. }
-            | Event::LeaderDies { .. }
-            | Event::FaultProved { .. }
-            | Event::FaultEnds
+            | Event::FaultStarted { .. }
+            | Event::LeaderKilled { .. }
+            | Event::FaultVerified { .. }
+            | Event::FaultEnded
             | Event::Recovered => {}
             Event::Started {
                 client,
@@ -159,7 +159,7 @@ impl HistoryIndex {
                 client,
                 to,
                 id,
-                place: message_ref,
+                message_ref,
             } => self.add_response(time, *client, to, id, SendOutcome::Accepted(*message_ref)),
             Event::Rejected {
                 client,
@@ -176,7 +176,7 @@ impl HistoryIndex {
             }
             Event::Delivered {
                 client,
-                place: message_ref,
+                message_ref,
                 from,
                 id,
                 body,
@@ -201,11 +201,11 @@ impl HistoryIndex {
                 from,
                 cursor,
             } => self.add_read_mark(time, *client, from, *cursor, true),
-            Event::Ticked {
+            Event::ReceiptReceived {
                 client,
                 to,
                 id,
-                tick: status,
+                status,
             } => {
                 let key = self.key(*client, to, id);
                 self.client_mut(*client).receipts.push((time, key, *status));

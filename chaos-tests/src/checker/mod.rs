@@ -56,14 +56,16 @@ pub enum Violation {
         device: Device,
     },
     /// Two messages had the same ref in a queue, so the first one was rolled back.
-    #[error("message ref reused: {message} is at {place}, which was already assigned to {first}")]
+    #[error(
+        "message ref reused: {message} is at {message_ref}, which was already assigned to {first}"
+    )]
     SeqReused {
         /// The later message.
         message: MessageKey,
         /// The earlier message.
         first: MessageKey,
         /// The ref that they share.
-        place: MessageRef,
+        message_ref: MessageRef,
     },
     /// A device received a message that no client sent.
     #[error("never sent: {device} received {message}")]
@@ -133,7 +135,8 @@ pub enum Violation {
     },
     /// Messages from one client in one conversation were reordered.
     #[error(
-        "out of order: {later} was sent after {earlier} by the same client, but precedes it in the queue"
+        "out of order: {later} was sent after {earlier} by the same client, but precedes it in \
+         the queue"
     )]
     OutOfOrder {
         /// The message that was sent first.
@@ -144,7 +147,8 @@ pub enum Violation {
     /// A message is missing from the middle of a conversation, and was neither rejected nor
     /// expired.
     #[error(
-        "gap: {device} did not receive {message}, but received earlier and later messages in the same conversation"
+        "gap: {device} did not receive {message}, but received earlier and later messages in the \
+         same conversation"
     )]
     Gap {
         /// The missing message.
@@ -173,22 +177,22 @@ pub enum Violation {
         why: &'static str,
     },
     /// A receipt that no earlier event justifies.
-    #[error("unexpected receipt: {client:?} was notified that {message} is {tick:?}")]
+    #[error("unexpected receipt: {client:?} was notified that {message} is {status:?}")]
     ReceiptWithoutCause {
         /// The message.
         message: MessageKey,
         /// The reported status.
-        tick: DeliveryStatus,
+        status: DeliveryStatus,
         /// The client that received the receipt.
         client: ClientId,
     },
     /// The sender waited for a receipt that never arrived.
-    #[error("missing receipt: {message} is {tick:?}, but {client:?} was not notified")]
+    #[error("missing receipt: {message} is {status:?}, but {client:?} was not notified")]
     ReceiptMissing {
         /// The message.
         message: MessageKey,
         /// The expected status.
-        tick: DeliveryStatus,
+        status: DeliveryStatus,
         /// The client that waited.
         client: ClientId,
     },

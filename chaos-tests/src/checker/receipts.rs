@@ -24,7 +24,7 @@ fn check_causality(index: &HistoryIndex, client_id: ClientId, client: &Client) -
     unexpected
         .map(|(_, key, status)| Violation::ReceiptWithoutCause {
             message: key.clone(),
-            tick: *status,
+            status: *status,
             client: client_id,
         })
         .collect()
@@ -116,7 +116,7 @@ fn check_complete(index: &HistoryIndex, client_id: ClientId, client: &Client) ->
         if reported < expected {
             violations.push(Violation::ReceiptMissing {
                 message: key.clone(),
-                tick: expected,
+                status: expected,
                 client: client_id,
             });
         }

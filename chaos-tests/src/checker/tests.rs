@@ -99,7 +99,7 @@ impl HistoryBuilder {
             client: SENDER,
             to: BOB.to_owned(),
             id: id.to_owned(),
-            place: entry_ref(seq),
+            message_ref: entry_ref(seq),
         })
     }
 
@@ -120,7 +120,7 @@ impl HistoryBuilder {
     fn delivered_body(&mut self, client: ClientId, id: &str, seq: u64, body: &str) -> &mut Self {
         self.add(Event::Delivered {
             client,
-            place: entry_ref(seq),
+            message_ref: entry_ref(seq),
             from: device(ANN, 1),
             id: id.to_owned(),
             body: Digest::of(body.as_bytes()),
@@ -157,11 +157,11 @@ impl HistoryBuilder {
     }
 
     fn receipt(&mut self, id: &str, status: DeliveryStatus) -> &mut Self {
-        self.add(Event::Ticked {
+        self.add(Event::ReceiptReceived {
             client: SENDER,
             to: BOB.to_owned(),
             id: id.to_owned(),
-            tick: status,
+            status,
         })
     }
 
@@ -570,7 +570,7 @@ fn detects_unexpected_receipt() {
     let unexpected = |status| {
         [Violation::ReceiptWithoutCause {
             message: key("a"),
-            tick: status,
+            status,
             client: SENDER,
         }]
     };
@@ -603,13 +603,13 @@ fn detects_unexpected_receipt() {
     assert_eq!(acked_in_time.check(), unexpected(DeliveryStatus::Expired));
 }
 
-/// A message that expires early is a violation, unless `ClocksApart` allows for the skew.
+/// A message that expires early is a violation, unless `ClockSkew` allows for the skew.
 #[test]
 fn ttl_check_allows_for_clock_skew() {
     let expires_early = |has_skew| {
         let mut history = HistoryBuilder::new();
         if has_skew {
-            history.add(Event::ClocksApart { up_to_ms: 30 });
+            history.add(Event::ClockSkew { up_to_ms: 30 });
         }
         history
             .send_with_ttl("a", Some(50))
@@ -627,7 +627,7 @@ fn ttl_check_allows_for_clock_skew() {
 fn reported_eviction_from_full_queue_is_allowed() {
     let violations = |entries: u64, is_acked: bool, is_notified: bool| {
         let mut history = HistoryBuilder::new();
-        history.add(Event::QueueBound { entries });
+        history.add(Event::QueueLimit { entries });
         history.send(&["a", "b"]).accepted("a", 1).accepted("b", 2);
         history.delivered(FIRST, "a", 1).delivered(FIRST, "b", 2);
         if is_acked {
@@ -661,7 +661,7 @@ fn detects_reused_message_ref() {
     let reused = |message, first| Violation::SeqReused {
         message: key(message),
         first: key(first),
-        place: entry_ref(1),
+        message_ref: entry_ref(1),
     };
     let mut responses = HistoryBuilder::new();
     responses.send(&["a"]).accepted("a", 1);
@@ -680,7 +680,7 @@ fn detects_missing_receipt() {
     let missing = |status| {
         [Violation::ReceiptMissing {
             message: key("a"),
-            tick: status,
+            status,
             client: SENDER,
         }]
     };

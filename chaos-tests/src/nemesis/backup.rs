@@ -320,7 +320,8 @@ impl Fault for BackupRestore {
                 .context("the restored cluster failed its check")?;
             cluster.finish().await?;
             Ok(format!(
-                "the restored cluster grew to 3 and 5 nodes and delivered all {messages} queued messages"
+                "the restored cluster grew to 3 and 5 nodes and delivered all {messages} queued \
+                 messages"
             ))
         })
     }

@@ -70,7 +70,8 @@ impl Fault for BootstrapRace {
             clusters.dedup();
             match clusters.as_slice() {
                 [cluster] => Ok(format!(
-                    "the bootstrap nodes were started {starts} times and belong to cluster {cluster}"
+                    "the bootstrap nodes were started {starts} times and belong to cluster \
+                     {cluster}"
                 )),
                 _ => bail!("the bootstrap nodes belong to different clusters: {clusters:?}"),
             }

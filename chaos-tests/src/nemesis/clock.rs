@@ -170,7 +170,7 @@ impl Fault for ClockDrift {
             ctx.cluster
                 .record_fault(format!("clock of node {} too fast", self.node));
             // The node considers its clock correct until the offset reaches this limit.
-            ctx.cluster.history.record(Event::ClocksApart {
+            ctx.cluster.history.record(Event::ClockSkew {
                 up_to_ms: OFFSET_MAX_MS,
             });
             let skew = ClockSkew {

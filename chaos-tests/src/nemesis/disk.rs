@@ -169,7 +169,8 @@ impl Fault for PowerLoss {
                 let contents = fs::read(&canary).unwrap_or_default();
                 ensure!(
                     contents != vec![b'c'; CANARY_BYTES],
-                    "unsynced data survived on the disk of node {k}, so the power loss had no effect"
+                    "unsynced data survived on the disk of node {k}, so the power loss had no \
+                     effect"
                 );
                 let _ = fs::remove_file(canary);
             }

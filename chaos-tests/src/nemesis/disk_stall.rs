@@ -147,10 +147,12 @@ impl DiskStall {
         let (node, baseline_latency) = (self.node, self.baseline_latency);
         ensure!(
             median >= baseline_latency + SLOW_MEDIAN_INCREASE,
-            "the median latency of a synced write on node {node} is {median:?}; before the fault it was {baseline_latency:?}"
+            "the median latency of a synced write on node {node} is {median:?}; before the fault \
+             it was {baseline_latency:?}"
         );
         Ok(format!(
-            "synced writes on node {node}: median {median:?}, maximum {max:?}; median before the fault {baseline_latency:?}"
+            "synced writes on node {node}: median {median:?}, maximum {max:?}; median before the \
+             fault {baseline_latency:?}"
         ))
     }
 }

@@ -94,7 +94,7 @@ impl Fault for HalfDown {
             self.add_users(ctx).await?;
             let description = format!("kill -9 of all; nodes {:?} start again", self.alive);
             ctx.cluster.record_fault(description);
-            ctx.cluster.history.record(Event::ClocksApart {
+            ctx.cluster.history.record(Event::ClockSkew {
                 up_to_ms: RESTART_SKEW.offset_seconds.unsigned_abs() * 1_000,
             });
             ctx.cluster.local.kill_all().await?;

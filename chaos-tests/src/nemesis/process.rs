@@ -74,7 +74,7 @@ impl Fault for Kill {
                 KillTarget::One => ctx.random_nodes(1),
                 KillTarget::Leader => {
                     let (leader, shards) = find_leader_with_shards(ctx).await?;
-                    ctx.cluster.history.record(Event::LeaderDies { shards });
+                    ctx.cluster.history.record(Event::LeaderKilled { shards });
                     vec![leader]
                 }
                 KillTarget::Minority => ctx.random_nodes(ctx.minority()),

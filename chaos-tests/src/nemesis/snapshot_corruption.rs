@@ -115,7 +115,8 @@ impl Fault for SnapshotCorruption {
                 self.node
             );
             Ok(format!(
-                "snapshots corrupted {} times; no corrupt data reached node {}, which installed {installed} snapshots",
+                "snapshots corrupted {} times; no corrupt data reached node {}, which installed \
+                 {installed} snapshots",
                 self.corrupted_count(),
                 self.node,
             ))

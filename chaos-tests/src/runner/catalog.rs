@@ -416,13 +416,15 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "mixed-versions",
-        description: "upgrade to the next version, downgrade and upgrade again, with kills and partitions; then its feature level is activated",
+        description: "upgrade to the next version, downgrade and upgrade again, with kills and \
+             partitions; then its feature level is activated",
         requirements: BASIC,
         constructor: || Box::<MixedVersions>::default(),
     },
     FaultSpec {
         name: "backup-restore",
-        description: "a backup during a leader kill is restored as a second cluster, which grows to five nodes",
+        description: "a backup during a leader kill is restored as a second cluster, which grows to five \
+             nodes",
         requirements: BASIC,
         constructor: || Box::<BackupRestore>::default(),
     },
@@ -464,13 +466,15 @@ pub const FAULTS: &[FaultSpec] = &[
     },
     FaultSpec {
         name: "unmounted",
-        description: "two of a shard's three nodes temporarily run on empty disks, then get their own disks back",
+        description: "two of a shard's three nodes temporarily run on empty disks, then get their own \
+             disks back",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::Unmounted)),
     },
     FaultSpec {
         name: "shard-recovery",
-        description: "a shard loses two of its three disks, an administrator recovers it, and traffic resumes",
+        description: "a shard loses two of its three disks, an administrator recovers it, and traffic \
+             resumes",
         requirements: MEMBERSHIP,
         constructor: || Box::new(MembershipChange::new(Change::ShardRecovery)),
     },

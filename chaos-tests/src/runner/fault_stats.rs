@@ -71,7 +71,7 @@ pub struct FaultStats {
     /// From injection to recovery.
     pub whole: Span,
     /// Whether the cluster repairs the fault automatically once it detects it.
-    pub mends_itself: bool,
+    pub is_self_healing: bool,
     /// From verification to healing or, for a self-healing fault, from injection to recovery.
     pub lasted: Span,
     /// Messages accepted during the fault. If it breaks the majority, the messages at risk instead:
@@ -119,21 +119,21 @@ pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
             _ => accepted_since_recovery,
         };
         match &record.event {
-            Event::FaultBegins {
+            Event::FaultStarted {
                 fault,
                 majority,
-                mends_itself,
+                is_self_healing,
             } => all_stats.push(FaultStats {
                 fault: fault.clone(),
                 majority: *majority,
-                mends_itself: *mends_itself,
+                is_self_healing: *is_self_healing,
                 proof: String::new(),
                 whole: Span {
                     from_us: at_us,
                     to_us: end,
                 },
                 lasted: Span {
-                    from_us: if *mends_itself { at_us } else { end },
+                    from_us: if *is_self_healing { at_us } else { end },
                     to_us: end,
                 },
                 accepted: if *majority {
@@ -180,7 +180,7 @@ fn failover_times(history: &[Record], all_stats: &[FaultStats]) -> Vec<(usize, u
         let kill = kill
             .enumerate()
             .find_map(|(offset, record)| match &record.event {
-                Event::LeaderDies { shards } => Some((offset, record.at_us, shards)),
+                Event::LeaderKilled { shards } => Some((offset, record.at_us, shards)),
                 _ => None,
             });
         let Some((offset, killed_at_us, shards)) = kill else {
@@ -212,15 +212,15 @@ fn failover_times(history: &[Record], all_stats: &[FaultStats]) -> Vec<(usize, u
 fn record_event(stats: &mut FaultStats, event: &Event, at_us: u64, end: u64) {
     let is_active = stats.lasted.from_us <= at_us && stats.lasted.to_us == end;
     match event {
-        Event::FaultProved { proof } => stats.proof.clone_from(proof),
+        Event::FaultVerified { proof } => stats.proof.clone_from(proof),
         Event::Recovered => stats.whole.to_us = at_us,
         Event::Accepted { .. } if is_active && stats.majority => stats.accepted += 1,
         Event::Delivered { .. } if is_active => stats.delivered += 1,
         _ => {}
     }
-    match (event, stats.mends_itself) {
-        (Event::FaultProved { .. }, false) => stats.lasted.from_us = at_us,
-        (Event::FaultEnds, false) => stats.lasted.to_us = at_us,
+    match (event, stats.is_self_healing) {
+        (Event::FaultVerified { .. }, false) => stats.lasted.from_us = at_us,
+        (Event::FaultEnded, false) => stats.lasted.to_us = at_us,
         (Event::Recovered, false) => {
             stats.recovery_ms = at_us.saturating_sub(stats.lasted.to_us) / 1000;
         }
@@ -367,7 +367,7 @@ mod tests {
             client: ClientId(1),
             to: BOB.to_owned(),
             id: id.to_owned(),
-            place: MessageRef {
+            message_ref: MessageRef {
                 incarnation: 1,
                 seq: 1,
             },
@@ -375,15 +375,15 @@ mod tests {
     }
 
     fn fault_begins(majority: bool) -> Event {
-        Event::FaultBegins {
+        Event::FaultStarted {
             fault: "kill".to_owned(),
             majority,
-            mends_itself: false,
+            is_self_healing: false,
         }
     }
 
     fn fault_verified() -> Event {
-        Event::FaultProved {
+        Event::FaultVerified {
             proof: "seen".to_owned(),
         }
     }
@@ -429,7 +429,7 @@ mod tests {
                 sent("a"),
                 fault_begins(majority),
                 fault_verified(),
-                Event::FaultEnds,
+                Event::FaultEnded,
                 Event::Recovered,
                 accepted("a"),
             ])
@@ -446,7 +446,7 @@ mod tests {
         let history = history([
             sent("a"),
             fault_begins(true),
-            Event::LeaderDies { shards },
+            Event::LeaderKilled { shards },
             accepted("a"),
             sent("b"),
             accepted("b"),
@@ -473,17 +473,17 @@ mod tests {
 
     #[test]
     fn self_healing_fault_lasts_until_recovery() {
-        let corruption = Event::FaultBegins {
+        let corruption = Event::FaultStarted {
             fault: "corruption".to_owned(),
             majority: true,
-            mends_itself: true,
+            is_self_healing: true,
         };
         let history = history([
             corruption,
             sent("a"),
             accepted("a"),
             fault_verified(),
-            Event::FaultEnds,
+            Event::FaultEnded,
             sent("b"),
             accepted("b"),
             Event::Recovered,
@@ -503,7 +503,7 @@ mod tests {
             fault_verified(),
             sent("b"),
             accepted("b"),
-            Event::FaultEnds,
+            Event::FaultEnded,
             sent("c"),
             accepted("c"),
             Event::Recovered,

@@ -215,7 +215,8 @@ fn totals_by_fault(runs: &[Run]) -> BTreeMap<&str, FaultTotals> {
 #[must_use]
 pub fn format_table(runs: &[Run]) -> String {
     let mut table = String::from(
-        "| fault | guarantee | runs | accepted | lost | duplicated | reordered | unavailable ms: p50, p99, max | recovery ms: p50, max |\n|---|---|---|---|---|---|---|---|---|\n",
+        "| fault | guarantee | runs | accepted | lost | duplicated | reordered | unavailable ms: \
+         p50, p99, max | recovery ms: p50, max |\n|---|---|---|---|---|---|---|---|---|\n",
     );
     for spec in FAULTS {
         let has_fault = |run: &&Run| run.faults.iter().any(|records| records.fault == spec.name);
@@ -261,14 +262,16 @@ pub fn format_table(runs: &[Run]) -> String {
     let accepted: u64 = runs.iter().map(|run| run.accepted).sum();
     let saturating = runs.iter().filter(|run| run.rate == 0.0).count();
     table += &format!(
-        "\n{} runs, {accepted} messages accepted in total; {passed} runs passed. {saturating} of them saturated the cluster.\n",
+        "\n{} runs, {accepted} messages accepted in total; {passed} runs passed. {saturating} of \
+         them saturated the cluster.\n",
         runs.len()
     );
     let records = runs.iter().flat_map(|run| &run.faults);
     let failovers = sorted(records.filter_map(|records| records.served_again_ms));
     if !failovers.is_empty() {
         table += &format!(
-            "\nFailover time, from killing a leader until all its shards accepted a message sent after the kill: p50 {} ms, p99 {} ms, max {} ms, over {} kills.\n",
+            "\nFailover time, from killing a leader until all its shards accepted a message sent \
+             after the kill: p50 {} ms, p99 {} ms, max {} ms, over {} kills.\n",
             percentile(&failovers, 50),
             percentile(&failovers, 99),
             percentile(&failovers, 100),

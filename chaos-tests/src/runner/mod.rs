@@ -182,7 +182,8 @@ fn queue_entries(requirements: Requirements) -> usize {
 /// rewritten every 10 s.
 fn settings(requirements: Requirements) -> String {
     let mut toml = format!(
-        "[queue]\nentries_max = {}\nsender_ids_max = {SENDER_IDS}\n[raft]\nconsistency_check_interval_ms = 20000\n",
+        "[queue]\nentries_max = {}\nsender_ids_max = \
+         {SENDER_IDS}\n[raft]\nconsistency_check_interval_ms = 20000\n",
         queue_entries(requirements)
     );
     if requirements.wan {
@@ -232,7 +233,7 @@ async fn run_workloads(
     let config = workload_config(options);
     let time_limit = config.timeout;
     let entries_max = queue_entries(options.scenario.requirements());
-    history.record(Event::QueueBound {
+    history.record(Event::QueueLimit {
         entries: entries_max as u64,
     });
     let workload = Workload::start(
@@ -304,7 +305,8 @@ async fn run_workloads(
     }
     let (_, _, xmpp_messages, group_messages, files, sdk_stats, ..) = result?;
     log_progress(&format!(
-        "delivered {xmpp_messages} XMPP messages, {group_messages} group messages and {files} messages with files"
+        "delivered {xmpp_messages} XMPP messages, {group_messages} group messages and {files} \
+         messages with files"
     ));
     log_progress(&sdk_stats.to_string());
     log_progress(

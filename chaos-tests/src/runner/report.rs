@@ -182,17 +182,18 @@ pub(super) fn write(
 
 fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Result<String> {
     let mut page = String::from(
-        "<!doctype html><meta charset=utf-8><title>Chaos</title>\
-         <style>body{font:14px sans-serif;max-width:1020px;margin:2em auto}\
-         td,th{text-align:right;padding:2px 8px;border-bottom:1px solid #ddd}\
-         td:first-child,th:first-child,td:last-child{text-align:left}pre{background:#f6f6f6;overflow:auto}</style>",
+        "<!doctype html><meta charset=utf-8><title>Chaos</title><style>body{font:14px \
+         sans-serif;max-width:1020px;margin:2em auto}td,th{text-align:right;padding:2px \
+         8px;border-bottom:1px solid \
+         #ddd}td:first-child,th:first-child,td:last-child{text-align:left}pre{background:#f6f6f6;overflow:auto}</style>",
     );
     let (title, passed) = (&options.scenario.name, verdict.passed());
     let outcome = if passed { "passed" } else { "FAILED" };
     write!(page, "<h1>{title}, seed {}: {outcome}</h1>", options.seed)?;
     write!(
         page,
-        "<p>{} accepted, {} lost, {} duplicated, {} reordered, {} other violations; longest unavailable {} ms.</p>",
+        "<p>{} accepted, {} lost, {} duplicated, {} reordered, {} other violations; longest \
+         unavailable {} ms.</p>",
         verdict.accepted,
         verdict.lost,
         verdict.duplicated,
@@ -226,7 +227,8 @@ fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Resu
     ];
     page += &render_chart(&latencies, &verdict.faults, seconds.len());
     render_faults(&mut page, verdict)?;
-    page += "<h2>Longest times without an answer from a shard with a majority</h2><table><tr><th>shard<th>at s<th>ms</tr>";
+    page += "<h2>Longest times without an answer from a shard with a \
+         majority</h2><table><tr><th>shard<th>at s<th>ms</tr>";
     for window in &verdict.windows {
         let at = window.at_ms as f64 / 1000.0;
         write!(
@@ -278,7 +280,8 @@ fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usiz
     let max = (*max.unwrap_or(&1)).max(1) as f64;
     let x = |second: f64| second * CHART_WIDTH / seconds.max(1) as f64;
     let mut svg = format!(
-        "<svg viewBox='0 0 {CHART_WIDTH} {CHART_HEIGHT}' width='{CHART_WIDTH}' height='{CHART_HEIGHT}' style='border:1px solid #ccc'>"
+        "<svg viewBox='0 0 {CHART_WIDTH} {CHART_HEIGHT}' width='{CHART_WIDTH}' \
+         height='{CHART_HEIGHT}' style='border:1px solid #ccc'>"
     );
     for stats in faults {
         let (from, to) = (
@@ -286,7 +289,8 @@ fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usiz
             stats.whole.to_us as f64 / 1e6,
         );
         svg += &format!(
-            "<rect x='{:.1}' y='0' width='{:.1}' height='{CHART_HEIGHT}' fill='{}'><title>{}</title></rect>",
+            "<rect x='{:.1}' y='0' width='{:.1}' height='{CHART_HEIGHT}' \
+             fill='{}'><title>{}</title></rect>",
             x(from),
             x(to - from).max(1.0),
             if stats.majority { "#fed" } else { "#fbb" },
@@ -294,7 +298,8 @@ fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usiz
         );
         let at = x(from) + 3.0;
         svg += &format!(
-            "<text x='{at:.1}' y='16' font-size='9' fill='#963' transform='rotate(90 {at:.1} 16)'>{}</text>",
+            "<text x='{at:.1}' y='16' font-size='9' fill='#963' transform='rotate(90 {at:.1} \
+             16)'>{}</text>",
             escape_html(&stats.fault)
         );
     }
@@ -312,9 +317,9 @@ fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usiz
         );
     }
     svg + &format!(
-        "<text x='4' y='12' font-size='11'>{max}</text>\
-         <text x='4' y='{CHART_HEIGHT}' dy='-4' font-size='11'>0 s</text>\
-         <text x='{CHART_WIDTH}' y='{CHART_HEIGHT}' dx='-4' dy='-4' font-size='11' text-anchor='end'>{seconds} s</text></svg>"
+        "<text x='4' y='12' font-size='11'>{max}</text><text x='4' y='{CHART_HEIGHT}' dy='-4' \
+         font-size='11'>0 s</text><text x='{CHART_WIDTH}' y='{CHART_HEIGHT}' dx='-4' dy='-4' \
+         font-size='11' text-anchor='end'>{seconds} s</text></svg>"
     )
 }
 
@@ -328,7 +333,7 @@ fn related_events(history: &[Record], violation: &Violation) -> Result<String> {
         }
         if matches!(
             record.event,
-            Event::Fault { .. } | Event::FaultBegins { .. } | Event::Recovered
+            Event::Fault { .. } | Event::FaultStarted { .. } | Event::Recovered
         ) {
             fault = Some(record);
         }
@@ -354,7 +359,7 @@ fn is_related(event: &Event, subject: Subject<'_>, devices: &BTreeMap<ClientId, 
             Event::Sent { client, to, id, .. }
             | Event::Accepted { client, to, id, .. }
             | Event::Rejected { client, to, id, .. }
-            | Event::Ticked { client, to, id, .. },
+            | Event::ReceiptReceived { client, to, id, .. },
             Subject::Message(key),
         ) => *id == key.id && *to == key.to && devices.get(client) == Some(&&key.from),
         (
@@ -369,7 +374,7 @@ fn is_related(event: &Event, subject: Subject<'_>, devices: &BTreeMap<ClientId, 
         (
             Event::Delivered {
                 client,
-                place: message_ref,
+                message_ref,
                 ..
             }
             | Event::Skipped {
@@ -439,7 +444,7 @@ mod tests {
                 client,
                 to,
                 id,
-                place: MessageRef {
+                message_ref: MessageRef {
                     incarnation: 1,
                     seq,
                 },
@@ -447,7 +452,7 @@ mod tests {
         }
         events.push(Event::Delivered {
             client: ClientId(3),
-            place: MessageRef {
+            message_ref: MessageRef {
                 incarnation: 1,
                 seq: 2,
             },

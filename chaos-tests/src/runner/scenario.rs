@@ -166,7 +166,8 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "membership",
-        "the cluster grows from 3 to 5 to 7 nodes and shrinks back to 3; disks, a zone and addresses are lost",
+        "the cluster grows from 3 to 5 to 7 nodes and shrinks back to 3; disks, a zone and \
+         addresses are lost",
         &[
             "bootstrap-race",
             "join",

@@ -91,10 +91,10 @@ async fn inject_and_heal(
         sleep(options.hold).await;
     }
     let record = |event| ctx.cluster.history.record(event);
-    record(Event::FaultBegins {
+    record(Event::FaultStarted {
         fault: spec.name.to_owned(),
         majority: fault.keeps_majority(),
-        mends_itself: fault.is_self_healing(),
+        is_self_healing: fault.is_self_healing(),
     });
     log_progress(&format!("{}: {}", spec.name, fault.description()));
     fault
@@ -108,14 +108,14 @@ async fn inject_and_heal(
     log_progress(&format!("  verified: {evidence}"));
     ctx.cluster
         .history
-        .record(Event::FaultProved { proof: evidence });
+        .record(Event::FaultVerified { proof: evidence });
     let held = if fault.is_self_healing() {
         // Waiting after the repair would count fault-free time.
         Ok(())
     } else {
         hold_fault(options, ctx, workload, fault.as_mut()).await
     };
-    ctx.cluster.history.record(Event::FaultEnds);
+    ctx.cluster.history.record(Event::FaultEnded);
     // Heal even after a failure, so that later errors have only one possible cause.
     fault.heal(ctx).await.context("failed to heal the fault")?;
     held.context("while the fault was active")?;
@@ -177,7 +177,8 @@ async fn hold_fault(
         }
         ensure!(
             start.elapsed() < options.hold + LIVENESS_TIMEOUT,
-            "insufficient traffic: {} accepted and {} delivered in {:?}, expected at least {LIVENESS_ACCEPTED_MIN} and {LIVENESS_DELIVERED_MIN}",
+            "insufficient traffic: {} accepted and {} delivered in {:?}, expected at least \
+             {LIVENESS_ACCEPTED_MIN} and {LIVENESS_DELIVERED_MIN}",
             now.accepted - before.accepted,
             now.delivered - before.delivered,
             start.elapsed()

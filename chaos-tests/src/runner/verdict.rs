@@ -67,7 +67,7 @@ fn check_liveness(all_stats: &[FaultStats]) -> Vec<String> {
         let name = &stats.fault;
         // All injections of a self-healing fault count as one fault.
         let is_same_fault = |other: &&FaultStats| {
-            std::ptr::eq(*other, stats) || stats.mends_itself && other.fault == stats.fault
+            std::ptr::eq(*other, stats) || stats.is_self_healing && other.fault == stats.fault
         };
         let injections = || all_stats.iter().filter(is_same_fault);
         let accepted: u64 = injections().map(|stats| stats.accepted).sum();

@@ -296,7 +296,7 @@ impl TestCluster {
     /// Records a change to the cluster in the history.
     pub fn record_fault(&self, description: impl Into<String>) {
         self.history.record(Event::Fault {
-            what: description.into(),
+            description: description.into(),
         });
     }
 
@@ -433,7 +433,8 @@ pub fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
 pub fn binary() -> Result<PathBuf> {
     let path = env::var_os(BINARY_VARIABLE).map(PathBuf::from).ok_or_else(|| {
         anyhow!(
-            "{BINARY_VARIABLE} is not set: run `cargo xtask test`, or build the roost binary and set it to its path"
+            "{BINARY_VARIABLE} is not set: run `cargo xtask test`, or build the roost binary and \
+             set it to its path"
         )
     })?;
     ensure!(

@@ -11,7 +11,7 @@ pub(super) struct Secrets(Mutex<Vec<String>>);
 impl Secrets {
     pub(super) fn add(&self, credentials: &Credentials) {
         let key = &credentials.key[..];
-        let hexadecimal: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hexadecimal = hex::encode(key);
         let mut secrets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         secrets.extend([credentials.user.clone(), hexadecimal]);
         secrets.extend([format!("{key:?}"), format!("{:?}", credentials.key)]);

@@ -69,7 +69,7 @@ impl MediaWorkload {
         directory: &Path,
         stop: watch::Receiver<bool>,
     ) -> Result<u64> {
-        let (path, to) = (directory.join("film.mp4"), &*self.receiver.device.user);
+        let (path, to) = (directory.join("video.mp4"), &*self.receiver.device.user);
         let client = Client::connect(servers.options(&self.sender.device))?;
         let mut rng = StdRng::seed_from_u64(self.seed);
         for sent in 1.. {

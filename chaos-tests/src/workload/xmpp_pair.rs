@@ -155,7 +155,8 @@ impl XmppPair {
     fn format_message(&self, number: u64) -> String {
         let to = &self.receiver.user;
         format!(
-            "<message type='chat' id='{ID_PREFIX}{number}' to='{to}@localhost'><body>{number}</body></message>"
+            "<message type='chat' id='{ID_PREFIX}{number}' \
+             to='{to}@localhost'><body>{number}</body></message>"
         )
     }
 

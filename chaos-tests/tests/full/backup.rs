@@ -92,7 +92,7 @@ async fn large_backup_under_load_is_restored() -> Result<()> {
     }
     let account = Accounts::new(cluster.local.client_urls())?.login(&sender)?;
     for user in &users[..FILES] {
-        let path = cluster.directory().join("film.mp4");
+        let path = cluster.directory().join("video.mp4");
         fs::write(&path, random_bytes(FILE_BYTES))?;
         account.upload(&path, user, |_, _| ()).await?;
     }

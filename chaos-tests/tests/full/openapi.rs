@@ -16,12 +16,12 @@ const SCRIPT: &str = r#"
     openapi-python-client generate --url "$API/openapi.json" --meta none --output-path roost --fail-on-warning
     python -c '
 import os, roost
-from roost.api.default import get_ticks, put_user, send_message
+from roost.api.default import get_message_status, put_user, send_message
 from roost.models import NewMessage, UserChange
 client = roost.AuthenticatedClient(os.environ["API"], os.environ["TOKEN"])
 assert put_user.sync("42", client=client, body=UserChange(name="Ann")).address == "user:42"
 assert send_message.sync(client=client, body=NewMessage(id="a/1", to="user:42", text="Hello")).status == "accepted"
-assert get_ticks.sync("user:42", "a/1", client=client).status == "accepted"
+assert get_message_status.sync("user:42", "a/1", client=client).status == "accepted"
 '
     schemathesis run "$API/openapi.json" --header "Authorization: Bearer $TOKEN" --seed 1 --max-examples 50 \
         --checks all --exclude-checks positive_data_acceptance --suppress-health-check too_slow

@@ -34,7 +34,7 @@ pub(crate) async fn upload(
     from: &Credentials,
     bytes: usize,
 ) -> Result<File> {
-    let path = cluster.directory().join("film.mp4");
+    let path = cluster.directory().join("video.mp4");
     fs::write(&path, file_content(bytes))?;
     Ok(account(cluster, from)?
         .upload(&path, BOB, |_, _| ())
@@ -160,7 +160,7 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
         format!(r#"{log}{{"command":"block","account":"{BOB}","name":"{CAROL}"}}"#),
     )?;
 
-    for new in ["after the first restoration", "after the second"] {
+    for new in ["after the first restore", "after the second"] {
         let output = restore(
             &mut cluster,
             &backups,

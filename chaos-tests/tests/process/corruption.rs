@@ -161,7 +161,9 @@ impl Fixture {
             "the meta shard to record the start",
             async || {
                 let log = self.cluster.log(k)?;
-                Ok(log[before..].contains("announced").then_some(()))
+                Ok(log[before..]
+                    .contains("updated this node's record")
+                    .then_some(()))
             },
         )
         .await?;

@@ -130,7 +130,8 @@ async fn wait_for_purge(marks: &BodyMarkers, files: &Path, acknowledged: Instant
         let Some(first) = matches.first() else { break };
         ensure!(
             elapsed < PURGE_DEADLINE,
-            "bodies remain in {} locations {elapsed:?} after the last ack, including offset {} of {}",
+            "bodies remain in {} locations {elapsed:?} after the last ack, including offset {} \
+             of {}",
             matches.len(),
             first.offset,
             first.file.display()

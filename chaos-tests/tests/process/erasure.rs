@@ -123,7 +123,8 @@ async fn wait_for_purge(cluster: &TestCluster, removed: Instant) -> Result<()> {
         found.retain(|file| !is_manifest(file));
         if found.is_empty() {
             println!(
-                "purged from every file {elapsed:?} after the removal; the deadline is {PURGE_DEADLINE:?}"
+                "purged from every file {elapsed:?} after the removal; the deadline is \
+                 {PURGE_DEADLINE:?}"
             );
             return Ok(());
         }

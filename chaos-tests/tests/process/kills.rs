@@ -347,7 +347,7 @@ impl Load {
             client,
             to: self.to.clone(),
             id,
-            place: MessageRef {
+            message_ref: MessageRef {
                 incarnation: 0,
                 seq,
             },

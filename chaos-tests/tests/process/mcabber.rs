@@ -31,9 +31,9 @@ async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
     let path = |name: &str| home.path().join(name);
     fs::create_dir(path("log"))?;
     let settings = format!(
-        "set jid = {ANN}@localhost\nset password = {}\nset server = 127.0.0.1\nset port = {}\nset tls = 1\n\
-         set ssl_ca = {}\nset ssl_ignore_checks = 1\nset logging = 1\nset logging_dir = {}\nset fifo_name = {}\n\
-         module load fifo\n",
+        "set jid = {ANN}@localhost\nset password = {}\nset server = 127.0.0.1\nset port = \
+         {}\nset tls = 1\nset ssl_ca = {}\nset ssl_ignore_checks = 1\nset logging = 1\nset \
+         logging_dir = {}\nset fifo_name = {}\nmodule load fifo\n",
         account.password,
         cluster.local.node(1).xmpp_address().port(),
         certificate.display(),

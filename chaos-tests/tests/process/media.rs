@@ -97,7 +97,7 @@ async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
     }
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let directory = tempfile::tempdir()?;
-    let path = directory.path().join("film.mp4");
+    let path = directory.path().join("video.mp4");
     fs::write(&path, file_content(BYTES))?;
 
     let started = Notify::new();
@@ -134,7 +134,7 @@ async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
         async { Ok(downloading.await??) },
         kill_during_transfer(&mut cluster, 2, &started)
     )?;
-    ensure!(saved.ends_with("film (2).mp4"), "{}", saved.display());
+    ensure!(saved.ends_with("video (2).mp4"), "{}", saved.display());
     ensure!(
         fs::read(saved)? == file_content(BYTES),
         "the file has changed"
@@ -386,7 +386,8 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
 
     let disco = |to: &str, kind: &str| {
         format!(
-            "<iq type='get' id='{kind}' to='{to}'><query xmlns='http://jabber.org/protocol/disco#{kind}'/></iq>"
+            "<iq type='get' id='{kind}' to='{to}'><query \
+             xmlns='http://jabber.org/protocol/disco#{kind}'/></iq>"
         )
     };
     app.send_raw(&disco("localhost", "items")).await?;
@@ -396,7 +397,7 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     ensure!(service.contains("category='store'"), "{service}");
 
     let slot_request = "<iq type='get' id='slot' to='upload.localhost'><request xmlns='urn:xmpp:http:upload:0' \
-               filename='caf&#xe9; 1.png' size='5' content-type='image/png'/></iq>";
+         filename='caf&#xe9; 1.png' size='5' content-type='image/png'/></iq>";
     app.send_raw(slot_request).await?;
     let slot = app.read_until("</slot>").await?;
     let urls: Vec<&str> = slot
@@ -595,7 +596,7 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
         cluster.add_device(BOB, "phone").await?,
     );
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
-    let video = cluster.directory().join("film.mp4");
+    let video = cluster.directory().join("video.mp4");
     fs::write(&video, file_content(BYTES))?;
 
     bucket.set_running(false)?;

@@ -91,7 +91,7 @@ async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
 async fn abandoned_device_does_not_block_the_queue() -> Result<()> {
     let toml = format!("[queue]\nentries_max = {QUEUE_ENTRIES_MAX}\n");
     let cluster = TestCluster::start(Setup::nodes(1).toml(toml)).await?;
-    cluster.history.record(Event::QueueBound {
+    cluster.history.record(Event::QueueLimit {
         entries: QUEUE_ENTRIES_MAX as u64,
     });
     let ann = cluster.add_device(ANN, "phone").await?;

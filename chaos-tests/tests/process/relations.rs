@@ -123,8 +123,8 @@ async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()
     let account = Account::add(&accounts, &ann).await?;
     let attributes = format!("type='chat' to='{BOB}@localhost'");
     let stanzas = format!(
-        "<presence/><message {attributes} id='a1'><body>Tee?</body></message><message {attributes} id='a2'><body>Tea?</body>\
-         <replace {CORRECTIONS} id='a1'/></message>"
+        "<presence/><message {attributes} id='a1'><body>Tee?</body></message><message \
+         {attributes} id='a2'><body>Tea?</body><replace {CORRECTIONS} id='a1'/></message>"
     );
     let mut first = open_stream(&cluster, &account, &stanzas).await?;
     cluster.wait_queued(BOB, 2).await?;
@@ -249,7 +249,8 @@ async fn check_room(pair: &mut Pair) -> Result<()> {
     )?;
 
     let moderate = format!(
-        "<iq type='set' id='m' to='{room}'><moderate xmlns='urn:xmpp:message-moderate:1' {}><retract {RETRACTIONS}/></moderate></iq>",
+        "<iq type='set' id='m' to='{room}'><moderate xmlns='urn:xmpp:message-moderate:1' \
+         {}><retract {RETRACTIONS}/></moderate></iq>",
         id(h1)
     );
     pair.app.send_raw(&moderate).await?;

@@ -285,7 +285,7 @@ impl WebhookLog {
 /// A bot receives every message at least once and in order, redeliveries have the same ID, and each
 /// reply is sent once.
 ///
-/// The test proxies between the nodes and the README's bot. It kills the calling node while it
+/// The test proxies between the nodes and the example bot. It kills the calling node while it
 /// sends the replies, then the next node before it receives the response, and then the bot.
 /// Meanwhile, another bot on the same shard never responds.
 #[tokio::test]
@@ -523,10 +523,10 @@ async fn webhook_cannot_reach_private_hosts() -> Result<()> {
 }
 
 #[test]
-fn readme_contains_the_tested_bot() -> Result<()> {
+fn tutorial_contains_the_tested_bot() -> Result<()> {
     let bot = std::fs::read_to_string(project_root().join(BOT_FILE))?;
-    let readme = std::fs::read_to_string(project_root().join("README.md"))?;
-    ensure!(readme.contains(&format!("```python\n{bot}```")));
+    let tutorial = std::fs::read_to_string(project_root().join("docs/GETTING_STARTED.md"))?;
+    ensure!(tutorial.contains(&format!("```python\n{bot}```")));
     ensure!(bot.lines().count() <= 10);
     Ok(())
 }

@@ -370,7 +370,8 @@ async fn hostile_streams_get_the_specified_error() -> Result<()> {
     let ann = cluster.add_device(ANN, "phone").await?;
     let client = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     client.client().ready().await?;
-    let wrong = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AGFubgBub3QgdGhlIHBhc3N3b3Jk</auth>";
+    let wrong = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' \
+         mechanism='PLAIN'>AGFubgBub3QgdGhlIHBhc3N3b3Jk</auth>";
     let laughs =
         "<!DOCTYPE lolz [<!ENTITY a 'lol'><!ENTITY b '&a;&a;&a;&a;'>]><stream>&b;</stream>";
     let cases = [

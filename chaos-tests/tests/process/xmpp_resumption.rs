@@ -99,8 +99,8 @@ async fn receipts_are_queued_for_an_offline_sender() -> Result<()> {
     first.bind().await?;
     first
         .send_raw(&format!(
-            "<enable xmlns='urn:xmpp:sm:3'/><presence/><message type='chat' id='7' to='{BOB}@localhost'><body>Hi</body>\
-             <request xmlns='urn:xmpp:receipts'/></message>"
+            "<enable xmlns='urn:xmpp:sm:3'/><presence/><message type='chat' id='7' \
+             to='{BOB}@localhost'><body>Hi</body><request xmlns='urn:xmpp:receipts'/></message>"
         ))
         .await?;
     first.read_until("h='2'").await?;

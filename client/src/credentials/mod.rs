@@ -56,7 +56,9 @@ pub enum CredentialsError {
         names: String,
     },
     /// The credentials file already exists.
-    #[error("{} already exists: remove the device first, or delete the file if no cluster has this device", .0.display())]
+    #[error(
+        "{} already exists: remove the device first, or delete the file if no cluster has this \
+         device", .0.display())]
     AlreadyExists(PathBuf),
     /// The file is not a valid credentials file.
     #[error("{} is not a credentials file: {source}", path.display())]

@@ -93,8 +93,8 @@ impl Model {
     async fn run_step(&mut self, args: &[&str]) {
         match *args {
             ["write", ref names @ ..] => self.send_messages(names).await,
-            ["hear", ref names @ ..] => self.expect_sends(names).await,
-            ["answer", name, status_name, seq] => {
+            ["expect", ref names @ ..] => self.expect_sends(names).await,
+            ["respond", name, status_name, seq] => {
                 let send = self.last_sends[name].clone();
                 self.producer_positions
                     .insert(send.producer_id, send.position);
@@ -103,7 +103,7 @@ impl Model {
                     .await;
             }
             ["reject", name, code_name] => self.reject(name, parse_code(code_name)).await,
-            ["cut"] => self.session = None,
+            ["disconnect"] => self.session = None,
             ["goodbye", code_name] => {
                 let session = self.session.take().expect("a session");
                 session.goodbye(parse_code(code_name), &[]).await;
@@ -117,7 +117,7 @@ impl Model {
                 self.send_receipts(Some(parse_receipt(status_name, parts)))
                     .await
             }
-            ["untold", name, status_name] => {
+            ["unreported", name, status_name] => {
                 self.unreported_statuses
                     .insert(self.last_sends[name].id.clone(), parse_status(status_name));
             }

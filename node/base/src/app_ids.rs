@@ -24,7 +24,8 @@ const ID_BYTES_MAX: usize = 255;
 /// Error for an id or address that cannot be mapped to a Roost id.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error(
-    "an address must be user:ID or group:ID with an ID of 1 to 255 bytes, a phone number, or the name of a service account"
+    "an address must be user:ID or group:ID with an ID of 1 to 255 bytes, a phone number, or the \
+     name of a service account"
 )]
 pub struct InvalidAppId;
 

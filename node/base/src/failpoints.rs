@@ -8,7 +8,8 @@
 
 #[cfg(all(feature = "failpoints", not(debug_assertions)))]
 compile_error!(
-    "the `failpoints` feature deliberately violates guarantees and must not be enabled in release builds"
+    "the `failpoints` feature deliberately violates guarantees and must not be enabled in \
+     release builds"
 );
 
 macro_rules! failpoints {

@@ -35,7 +35,8 @@ pub const APP_GROUP_PREFIX: &str = "group.app.";
 pub enum InvalidId {
     /// Neither a phone number nor a service account name.
     #[error(
-        "a user must be a phone number like +4915112345678, or a name of at most 64 characters from a-z, 0-9, '.', '_', '-'"
+        "a user must be a phone number like +4915112345678, or a name of at most 64 characters \
+         from a-z, 0-9, '.', '_', '-'"
     )]
     User,
     /// Empty, too long, or contains a NUL byte.
@@ -43,7 +44,8 @@ pub enum InvalidId {
     MessageId,
     /// Not a portable file name.
     #[error(
-        "a device name must be 1 to 64 characters from A-Z, a-z, 0-9, '.', '_', '-' and must not start with a dot"
+        "a device name must be 1 to 64 characters from A-Z, a-z, 0-9, '.', '_', '-' and must not \
+         start with a dot"
     )]
     DeviceName,
     /// Not a UUID.

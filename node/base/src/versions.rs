@@ -58,7 +58,8 @@ pub fn check_active_level(active: u32, min: u32, max: u32) -> Result<(), String>
         _ => return Ok(()),
     };
     Err(format!(
-        "the cluster's active feature level is {active}, but this binary supports {min} to {max}: {advice}"
+        "the cluster's active feature level is {active}, but this binary supports {min} to \
+         {max}: {advice}"
     ))
 }
 
@@ -72,7 +73,8 @@ pub fn check_levels(min: u32, max: u32) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the other node supports feature levels {min} to {max}, but this node supports {FEATURE_LEVEL_MIN} to {newest}: upgrade one version at a time"
+        "the other node supports feature levels {min} to {max}, but this node supports \
+         {FEATURE_LEVEL_MIN} to {newest}: upgrade one version at a time"
     ))
 }
 

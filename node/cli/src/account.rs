@@ -194,7 +194,8 @@ async fn remove(
         return Err(Failure::new(
             Exit::Rejected,
             format!(
-                "{rejection}; the credentials in {} belong to another cluster: delete them if that cluster no longer exists",
+                "{rejection}; the credentials in {} belong to another cluster: delete them if \
+                 that cluster no longer exists",
                 credentials_path.display()
             ),
         ));

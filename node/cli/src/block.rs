@@ -9,8 +9,8 @@ use crate::exit_code::{Exit, Failure};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Messages of a blocked user are dropped. That user is not told: such messages keep one tick. Without USER, the command
-prints the blocked users, one per line.")]
+Messages from a blocked user are dropped. The blocked user is not notified: their messages stay
+at one tick. Without USER, lists the blocked users, one per line.")]
 pub(crate) struct Args {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]

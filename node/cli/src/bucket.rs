@@ -85,7 +85,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     }
     if usage.may_be_running(system_wall_clock()()) {
         let reason = format!(
-            "that cluster was still running at {}. Stop it permanently and try again in three hours",
+            "that cluster was still running at {}. Stop it permanently and try again in three \
+             hours",
             format_time(usage.heartbeat_ms)
         );
         return Err(reject(&reason));

@@ -28,10 +28,11 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Type a line and press Enter. Leave with /quit, Ctrl-C or the end of input. Ticks: ✓ accepted, ✓✓ delivered, ✓✓ read.
-All messages that are shown, from any sender, are acknowledged and marked as read. Contacts whom you allow it see that you
-are online. On leaving, the command waits a few seconds for this, and for lines without a tick. If that is not enough, the
-exit code is 4 or 69.")]
+Type a line and press Enter. Exit with /quit, Ctrl-C or end of input. Ticks: ✓ accepted, ✓✓
+delivered, ✓✓ read. Every displayed message, from any sender, is acknowledged and marked as
+read. Contacts who may see your presence see you as online. On exit, waits a few seconds for
+pending acknowledgements, read marks and lines without a tick, and exits with 4 or 69 if any
+remain.")]
 pub(crate) struct Args {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]

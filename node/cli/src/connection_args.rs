@@ -160,7 +160,8 @@ impl AdminArgs {
             Failure::new(
                 Exit::Credentials,
                 format!(
-                    "cannot read the admin token from {}: {error}; use --admin-token FILE (admin.token in a node's data directory)",
+                    "cannot read the admin token from {}: {error}; use --admin-token FILE \
+                     (admin.token in a node's data directory)",
                     file.display()
                 ),
             )

@@ -296,7 +296,8 @@ fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Resu
         let pages = pages.join(" and ");
         writeln!(
             out,
-            "\nThe web app is at {pages} (PINs are printed here). You can sign in as a different user at each address in the same browser."
+            "\nThe web app is at {pages} (PINs are printed here). You can sign in as a different \
+             user at each address in the same browser."
         )?;
     }
     writeln!(
@@ -350,7 +351,8 @@ fn clear_data_dir(dir: &Path) -> Result<(), Failure> {
         .collect();
     if !others.is_empty() && !dir.join(MANIFEST_FILE).exists() {
         return Err(Failure::usage(format!(
-            "{} was not created by `roost dev`, so --fresh will not delete it: choose another --data-dir",
+            "{} was not created by `roost dev`, so --fresh will not delete it: choose another \
+             --data-dir",
             dir.display()
         )));
     }
@@ -395,7 +397,8 @@ fn load_or_create_manifest(
     };
     let reject = |option: &str, actual: u32, requested: u32| {
         Err(Failure::usage(format!(
-            "{} was created with {actual} {option}, not {requested}: omit --{option}, or delete the data with --fresh",
+            "{} was created with {actual} {option}, not {requested}: omit --{option}, or delete \
+             the data with --fresh",
             dir.display()
         )))
     };

@@ -32,10 +32,11 @@ enum Action {
     },
     /// Add a device: generate a code on an existing device and enter it on the new one.
     #[command(after_help = "\
-On a device that you have:  roost device link --as PHONE
-On the new device:          roost device link PHONE/CODE --device NAME
+On an existing device:  roost device link --as PHONE
+On the new device:      roost device link PHONE/CODE --device NAME
 
-The code is valid for 5 minutes, for one device. The new device gets the messages that are still waiting, and all later ones.")]
+The code is valid for 5 minutes and links one device. The new device receives the messages that
+are still queued, and all later ones.")]
     Link {
         /// Print a link code for this account. DEVICE is optional if only one of the account's
         /// devices is on this host.
@@ -166,7 +167,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             let added = added.add_password_device(&device).await?;
             writeln!(std::io::stdout(), "{}", added.password)?;
             eprintln!(
-                "this is the password for {device} (device {}): save it now, it will not be shown again",
+                "this is the password for {device} (device {}): save it now, it will not be \
+                 shown again",
                 added.device
             );
         }

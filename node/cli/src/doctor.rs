@@ -125,7 +125,8 @@ fn check_open_files(config: &Config) -> Finding {
             Verdict::Warning,
             "open files",
             format!(
-                "the limit is {limit}, too low for session.sessions_max clients; raise it to {required}"
+                "the limit is {limit}, too low for session.sessions_max clients; raise it to \
+                 {required}"
             ),
         ),
         limit => finding(
@@ -179,7 +180,8 @@ fn check_sync_latency(data_dir: &Path) -> Finding {
         Ok(Ok(times)) => times,
         Err(_) => {
             let text = format!(
-                "{SYNC_SAMPLES} syncs did not finish within {SYNC_TIMEOUT:?}: the disk is unresponsive"
+                "{SYNC_SAMPLES} syncs did not finish within {SYNC_TIMEOUT:?}: the disk is \
+                 unresponsive"
             );
             return finding(Verdict::Fault, subject, text);
         }
@@ -244,7 +246,8 @@ fn check_time_sync() -> Finding {
         finding(
             Verdict::Warning,
             "clock",
-            "no time synchronization service found; clocks drift unless this host or its hypervisor runs one",
+            "no time synchronization service found; clocks drift unless this host or its \
+             hypervisor runs one",
         )
     }
 }

@@ -8,13 +8,13 @@ use roost_client::{Code, ConnectionState, CredentialsError, Error, ServerError};
 
 pub(crate) const HELP: &str = "\
 Exit codes:
-  0   done
-  1   rejected permanently (the message says why)
+  0   success
+  1   rejected permanently (the error message gives the reason)
   2   internal error
-  4   time-out, or too many requests: try again later. Unanswered messages may have been accepted: use the same id
-  64  wrong usage or configuration
-  69  no server answers, or the shard has no majority
-  77  wrong or missing credentials, PIN or admin token";
+  4   timed out or rate limited; retry with the same id, as messages may have been accepted
+  64  invalid usage or configuration
+  69  no server is reachable, or the shard has no quorum
+  77  invalid or missing credentials, PIN or admin token";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
@@ -95,7 +95,8 @@ impl Failure {
             Some(ConnectionState::Disconnected(reason)) => Self::new(
                 Exit::Unavailable,
                 format!(
-                    "{message}: no server is reachable ({reason}); check --server, or start `roost dev`"
+                    "{message}: no server is reachable ({reason}); check --server, or start \
+                     `roost dev`"
                 ),
             ),
         }

@@ -29,10 +29,11 @@ const PEEK_ENTRIES_MAX: u32 = 65_536;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Without --count it runs until Ctrl-C or the timeout. Both are success, unless no server could be reached. With --count,
-the exit code is 4 if fewer messages arrived in time. Messages that another device of the user has sent are printed, too,
-but do not count. Expired ranges and news about the account are reported on standard error. With --no-ack, only as many
-messages arrive as the server sends without acknowledgement: 1,024 messages or 4 MiB by default.")]
+Without --count, runs until Ctrl-C or the timeout, and exits with 0 unless no server was
+reachable. With --count, exits with 4 if fewer messages arrived in time. Messages sent by the
+user's other devices are printed but not counted. Expired ranges and account notices are
+reported on standard error. With --no-ack, delivery stops at the server's limit for
+unacknowledged messages: 1,024 messages or 4 MiB by default.")]
 pub(crate) struct Args {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host. A new
     /// listener displaces the previous one.

@@ -16,9 +16,10 @@ use crate::exit_code::{Exit, Failure};
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "\
-Settings come from the defaults, the file, variables like ROOST_RAFT__ELECTION_TIMEOUT_MS=500, and --set; later ones win. An
-unknown setting is an error in each of these places. SIGTERM and Ctrl-C drain the node and stop it. SIGHUP reads the
-file again, for limits, rates and log.filter."
+Settings are read from the defaults, the file, environment variables such as
+ROOST_RAFT__ELECTION_TIMEOUT_MS=500, and --set, in increasing order of precedence. An unknown
+setting in any of them is an error. SIGTERM and Ctrl-C drain and stop the node. SIGHUP reloads
+limits, rates and log.filter from the file."
 )]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -70,7 +71,8 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     match node::run(config, crate::version::BUILD_VERSION, Arc::new(load)).await {
         Ok(ExitReason::Stopped) => Ok(Exit::Done),
         Ok(ExitReason::Failed) => Err(Failure::internal(
-            "the node stopped after a fatal error; see its log for the cause and what to check before restarting",
+            "the node stopped after a fatal error; see its log for the cause and what to check \
+             before restarting",
         )),
         Err(error) => Err(Failure::new(exit_for_error(&error), format!("{error:#}"))),
     }

@@ -246,7 +246,8 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
             let blocked_reason = &node.blocked_reason;
             writeln!(
                 std::io::stdout(),
-                "{name} is marked as lost, and its disk will not be admitted again; {blocked_reason}"
+                "{name} is marked as lost, and its disk will not be admitted again; \
+                 {blocked_reason}"
             )?;
             return Ok(Exit::Done);
         }

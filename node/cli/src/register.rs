@@ -21,13 +21,13 @@ const EMPTY_QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The phone gets a text message with a PIN. The command asks for the PIN, or reads it from standard input. If the number
-has an account already, this device replaces all its devices and gets the messages that wait for them. To add a device
-beside the others, use `roost device link`.
+Sends a PIN to the phone by SMS, then prompts for it or reads it from standard input. If the
+number already has an account, this device replaces all its devices and receives their queued
+messages. To add a device instead, use `roost device link`.
 
-With --from you change your number: your contacts, your profile and your blocked users come along, and the old account is
-deleted. Your contacts see the new number as a new person, so tell them. Messages to the old number are rejected from then on. If the command is
-interrupted, run it again to finish it.")]
+Use --from to change your number: your contacts, profile and blocked users are migrated, and the
+old account is deleted. Your contacts see the new number as a new user, so let them know. Later
+messages to the old number are rejected. If the command is interrupted, run it again to finish.")]
 pub(crate) struct Args {
     /// Your phone number with country code, such as +4915112345678 or "+49 (151) 123-45678".
     #[arg(value_name = "PHONE", value_parser = parse_user)]
@@ -148,7 +148,8 @@ async fn change_number(
     };
     if !args.force && has_queued_messages(old, server).await? {
         let message = format!(
-            "{} has messages queued for this device: receive them with `roost listen` first, or use --force",
+            "{} has messages queued for this device: receive them with `roost listen` first, or \
+             use --force",
             old.user
         );
         return Err(Failure::new(Exit::Rejected, message));
@@ -181,7 +182,8 @@ async fn change_number(
     print_next_steps(&credentials, dir, server)?;
     writeln!(
         std::io::stdout(),
-        "{} has been deleted, and messages to it will be rejected. Your contacts see {new} as a new user, so let them know.",
+        "{} has been deleted, and messages to it will be rejected. Your contacts see {new} as a \
+         new user, so let them know.",
         old.user
     )?;
     Ok(Exit::Done)

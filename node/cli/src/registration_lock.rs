@@ -10,10 +10,11 @@ use crate::stdin::Prompter;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The command asks for the current code, if there is one, and for the new code, or reads them from standard input. From then on, `roost register` needs this code
-besides the PIN, so a stolen SIM card is not enough. The first lock of an account counts only after 7 days: until then, a stranger
-who has set it cannot keep you out. If you forget the code: the lock does not count while none of your devices has been connected
-for 7 days.")]
+Prompts for the current code, if any, and the new code, or reads them from standard input.
+Afterward, `roost register` requires this code in addition to the PIN, so a stolen SIM card is
+not enough. An account's first lock takes effect only after 7 days, so an attacker who sets it
+cannot lock you out during that time. If you forget the code, the lock is not enforced once none
+of your devices has connected for 7 days.")]
 pub(crate) struct Args {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]

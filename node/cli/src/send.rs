@@ -40,9 +40,9 @@ const IN_PROGRESS_MAX: usize = 1024;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Without TEXT, each line of standard input is one message: all bytes before the newline, including a carriage return. A
-line that is not UTF-8 is sent as data. An empty line is an empty message. After the first time-out, no more lines are
-read.")]
+Without TEXT, each line of standard input is one message: all bytes before the newline,
+including a carriage return. A line that is not valid UTF-8 is sent as binary data. An empty
+line is an empty message. No more lines are read after the first timeout.")]
 pub(crate) struct Args {
     /// The sender. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
@@ -488,21 +488,23 @@ impl Tally {
                     self.timed_out,
                     crate::output::status_name(args.until.status()),
                 ),
-                no_response => (no_response, "answered"),
+                no_response => (no_response, "confirmed"),
             };
             let caveat = match self.no_response {
                 0 => "",
                 _ => ", and may have arrived",
             };
             let message = format!(
-                "{missing} of {} messages were not {expected} within {limit}{caveat}{rest}; try again with the same --id",
+                "{missing} of {} messages were not {expected} within {limit}{caveat}{rest}; try \
+                 again with the same --id",
                 self.printed,
             );
             return Err(Failure::timed_out(&message, self.connection_state.as_ref()));
         }
         if self.rejected > 0 {
             let message = format!(
-                "{} of {} messages were rejected or expired, the first with {}; see docs/PROTOCOL.md for how to handle each code",
+                "{} of {} messages were rejected or expired, the first with {}; see \
+                 docs/PROTOCOL.md for how to handle each code",
                 self.rejected,
                 self.printed,
                 self.first_rejection.unwrap_or_default()

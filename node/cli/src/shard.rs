@@ -11,7 +11,8 @@ use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse, Shard};
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
-const ROLLBACK_WARNING: &str = "warning: a recovered shard loses its most recent changes. Removed devices and erased or suspended accounts may be back: rerun the most recent commands from each node's admin.log";
+const ROLLBACK_WARNING: &str = "warning: a recovered shard loses its most recent changes. Removed devices and erased or \
+     suspended accounts may be back: rerun the most recent commands from each node's admin.log";
 
 /// Interval between polls while a shard's data is being copied.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -87,7 +88,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             dry_run: false,
             ..
         } => {
-            let message = "messages stored only on other nodes will be lost: confirm with --accept-data-loss, or preview the loss with --dry-run";
+            let message = "messages stored only on other nodes will be lost: confirm with \
+                 --accept-data-loss, or preview the loss with --dry-run";
             return Err(Failure::usage(message));
         }
         Action::Recover {

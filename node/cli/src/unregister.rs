@@ -11,8 +11,8 @@ use crate::stdin::Prompter;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The account is deleted with all its devices, and with the messages that wait for them; their senders see them as expired.
-At a terminal the command asks for the phone number again first.")]
+Deletes the account, all its devices and their queued messages, which senders then see as
+expired. In a terminal, prompts for the phone number as confirmation.")]
 pub(crate) struct Args {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(value_name = "PHONE[/DEVICE]")]

@@ -71,12 +71,13 @@ fn next_step(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
     let versions: BTreeSet<&str> = nodes.iter().map(|node| node.version.as_str()).collect();
     if !behind.is_empty() {
         format!(
-            "upgrade {}, one at a time. Every node can still go back",
+            "upgrade {}, one at a time. Every node can still be rolled back",
             behind.join(", ")
         )
     } else if newest > status.active_level && !unready.is_empty() {
         format!(
-            "check {}: level {newest} cannot be activated while a node is down. Every node can still be rolled back",
+            "check {}: level {newest} cannot be activated while a node is down. Every node can \
+             still be rolled back",
             unready.join(", ")
         )
     } else if newest > status.active_level {
@@ -85,7 +86,8 @@ fn next_step(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
             at_ms => format!("at {}", format_time(at_ms)),
         };
         format!(
-            "level {newest} becomes active {when}, or now with `roost upgrade finish`. Until then, every node can be rolled back"
+            "level {newest} becomes active {when}, or now with `roost upgrade finish`. Until \
+             then, every node can be rolled back"
         )
     } else if versions.len() > 1 {
         "make sure all nodes run the same version. No formats change, so there is nothing to finish"

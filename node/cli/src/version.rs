@@ -7,7 +7,8 @@ use roost_state::storage::value;
 
 static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "{BUILD_VERSION}\nfeature level {}\nwire format {CLIENT_WIRE_VERSION}\npeer wire format {PEER_WIRE_VERSION}\nstorage format {}",
+        "{BUILD_VERSION}\nfeature level {}\nwire format {CLIENT_WIRE_VERSION}\npeer wire format \
+         {PEER_WIRE_VERSION}\nstorage format {}",
         feature_level(),
         value::VERSION,
     )

@@ -72,7 +72,8 @@ impl GoldenDir {
         let file = self.0.join(name);
         assert!(
             first_mismatch.is_none() && recorded.len() == parts.len(),
-            "{}: this build computes different bytes, starting at part {first_mismatch:?}; see \"Changing a format\" in CONTRIBUTING.md",
+            "{}: this build computes different bytes, starting at part {first_mismatch:?}; see \
+             \"Changing a format\" in CONTRIBUTING.md",
             file.display()
         );
     }

@@ -21,53 +21,57 @@ fn reference_is_up_to_date() {
     let text = format!(
         r"# Reference
 
-What the code says about its settings, metrics, bounds and tests. Do not edit this page: `cargo test --profile fast -p roost-server --lib reference`
-writes it.
+Settings, metrics, limits and tests, generated from the code. Do not edit this page; regenerate it
+with `cargo test --profile fast -p roost-server --lib reference`.
 
 ## Settings
 
-Times are in milliseconds, sizes in bytes. [OPERATIONS](OPERATIONS.md#settings) says how to set them, and which ones matter most.
-Settings of the queue may differ between nodes: the values of the shard's leader apply, and for `queue.body_bytes_max` and `queue.ttl_max_ms` those of the sender's node.
+Durations are in milliseconds and sizes in bytes. [OPERATIONS](OPERATIONS.md#settings) explains how
+to set them and which ones matter most. Queue settings may differ between nodes: the shard leader's
+values apply, except that `queue.body_bytes_max` and `queue.ttl_max_ms` come from the sender's node.
 
 {settings}## Metrics
 
-`/metrics` serves them in Prometheus' text format, with the usual `process_` metrics: processor time, memory, open files, start time. The
-leader of a shard sets the gauges of the shard.
+`/metrics` serves these metrics in the Prometheus text format, along with the standard `process_`
+metrics: CPU time, memory, open files and start time. A shard's gauges are reported by its leader.
 
-| metric | kind | label | what |
+| metric | type | label | description |
 |---|---|---|---|
 {metrics}
-## Bounds
+## Limits
 
-Every queue, buffer and table has a bound. Many are settings (see above), and the metrics name theirs. These are the others, which are constants.
-Where users, senders or shards share a bound, each gets at most as much as is still free, so that the others go on.
+Every queue, buffer and table has a limit. Many limits are settings (see above) or are named in a
+metric's description. The rest are the constants below. When users, senders or shards share a limit,
+each may use at most as much as remains free, so that none can starve the others.
 
-| bound | value | what |
+| limit | value | description |
 |---|---|---|
-{bounds}
-## Suites
+{limits}
+## Test suites
 
-The files in `chaos-tests/tests` with tests of real node processes. Each test begins with its goal.
+The files in `chaos-tests/tests` that test real node processes. Each test starts with its goal.
 
-| suite | what |
+| suite | description |
 |---|---|
 {suites}
-## Scenarios
+## Chaos scenarios
 
-The names that `cargo xtask chaos --scenario` takes: first sets of faults, then each fault alone. [CHAOS](CHAOS.md) explains the runs.
+The names accepted by `cargo xtask chaos --scenario`: sets of faults first, then individual faults.
+[CHAOS](CHAOS.md) explains how a run works.
 
-| scenario | what |
+| scenario | description |
 |---|---|
 {scenarios}
-## The matrix
+## Chaos results
 
-The results of `cargo xtask chaos --matrix`, from `chaos-tests/matrix.jsonl`. *Unavailable* is the longest time in which a shard with a
-majority did not answer. *Recovery* is the time until the cluster was whole again.
+The results of `cargo xtask chaos --matrix`, from `chaos-tests/matrix.jsonl`. *Unavailable* is the
+longest period in which a shard with a quorum did not respond. *Recovery* is the time until the
+cluster was healthy again.
 
 {matrix}",
         settings = settings(),
         metrics = metrics(),
-        bounds = limits(&root.join("node")),
+        limits = limits(&root.join("node")),
         suites = suites(&root.join("chaos-tests/tests")),
         scenarios = scenarios(),
         matrix = matrix::format_table(&runs),
@@ -114,7 +118,8 @@ fn settings() -> String {
             _ => ("Top level".to_owned(), String::new(), &defaults),
         };
         text += &format!(
-            "### {title}\n\n{description}\n\n| setting | default | range | what |\n|---|---|---|---|\n"
+            "### {title}\n\n{description}\n\n| setting | default | range | description \
+             |\n|---|---|---|---|\n"
         );
         for setting in settings {
             text += &setting_row(&prefix, &setting, &defaults[setting.field]);

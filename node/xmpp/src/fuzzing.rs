@@ -58,17 +58,21 @@ pub fn xmpp_stream(input: &[u8]) {
 #[must_use]
 pub fn xmpp_streams() -> Vec<Vec<u8>> {
     const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' version='1.0' xmlns='jabber:client' \
-                          xmlns:stream='http://etherx.jabber.org/streams'>";
+         xmlns:stream='http://etherx.jabber.org/streams'>";
     let elements = [
         "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AGEAYg==</auth>",
-        "<message type='chat' to='a@b/c' id='0123456789abcdef' xml:lang='en'><body>a &lt; b &#x1f600;</body>\
-         <x:y xmlns:x='urn:x' x:z='1'><![CDATA[<b>]]></x:y><origin-id xmlns='urn:xmpp:sid:0' id='o'/></message>",
-        "<message type='chat' id='2'><body>a b</body><reply xmlns='urn:xmpp:reply:0' id='1'/>\
-         <fallback xmlns='urn:xmpp:fallback:0' for='urn:xmpp:reply:0'><body start='0' end='2'/></fallback></message>",
-        "<iq type='get' id='1'><query xmlns='http://jabber.org/protocol/disco#info'/></iq> </stream:stream>",
-        "<iq type='set' id='2'><pubsub xmlns='http://jabber.org/protocol/pubsub'><publish node='a'><item id='b'>\
-         <c xmlns='d'/></item></publish><publish-options><x xmlns='jabber:x:data'><field var='pubsub#access_model'>\
-         <value>open</value></field></x></publish-options></pubsub></iq>",
+        "<message type='chat' to='a@b/c' id='0123456789abcdef' xml:lang='en'><body>a &lt; b \
+         &#x1f600;</body><x:y xmlns:x='urn:x' x:z='1'><![CDATA[<b>]]></x:y><origin-id \
+         xmlns='urn:xmpp:sid:0' id='o'/></message>",
+        "<message type='chat' id='2'><body>a b</body><reply xmlns='urn:xmpp:reply:0' \
+         id='1'/><fallback xmlns='urn:xmpp:fallback:0' for='urn:xmpp:reply:0'><body start='0' \
+         end='2'/></fallback></message>",
+        "<iq type='get' id='1'><query xmlns='http://jabber.org/protocol/disco#info'/></iq> \
+         </stream:stream>",
+        "<iq type='set' id='2'><pubsub xmlns='http://jabber.org/protocol/pubsub'><publish \
+         node='a'><item id='b'><c xmlns='d'/></item></publish><publish-options><x \
+         xmlns='jabber:x:data'><field \
+         var='pubsub#access_model'><value>open</value></field></x></publish-options></pubsub></iq>",
     ];
     let streams = elements.map(|element| format!("{HEADER}{element}").into_bytes());
     streams.to_vec()

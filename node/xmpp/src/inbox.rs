@@ -374,9 +374,11 @@ mod tests {
 
     #[test]
     fn presence_round_trips_visible_fields() {
-        let text = "<presence xmlns='jabber:client'><show>away</show><status>At lunch</status><priority>5</priority>\
-                    <x xmlns='vcard-temp:x:update'><photo>da39a3</photo></x><c xmlns='http://jabber.org/protocol/caps' \
-                    ver='1'/><delay xmlns='urn:xmpp:delay'/></presence>";
+        let text = "<presence xmlns='jabber:client'><show>away</show><status>At \
+             lunch</status><priority>5</priority><x \
+             xmlns='vcard-temp:x:update'><photo>da39a3</photo></x><c \
+             xmlns='http://jabber.org/protocol/caps' ver='1'/><delay \
+             xmlns='urn:xmpp:delay'/></presence>";
         let sent = parse_presence(&xml::parse(text, 1000).unwrap());
         assert_eq!((&*sent.show, &*sent.avatar), ("away", "da39a3"));
         let stanza = presence_stanza(&sent, "a@b/1", "c@b/d");
@@ -394,7 +396,8 @@ mod tests {
     /// A client cannot impersonate another one, or send anything other than an IQ.
     #[test]
     fn relayed_iq_carries_real_sender() {
-        let text = "<iq xmlns='jabber:client' type='get' id='1' from='forged' to='x'><ping xmlns='urn:xmpp:ping'/></iq>";
+        let text = "<iq xmlns='jabber:client' type='get' id='1' from='forged' to='x'><ping \
+             xmlns='urn:xmpp:ping'/></iq>";
         let relayed = relayed_iq(text, "a@b/1", "c@b/d", 1000).unwrap();
         assert_eq!(relayed.attribute("from"), Some("a@b/1"));
         assert!(relayed.child(ns::PING, "ping").is_some());

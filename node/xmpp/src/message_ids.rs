@@ -34,7 +34,7 @@ pub(crate) struct MessageIdMap {
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct IdMapping {
-    place: Cursor,
+    message_ref: Cursor,
     id: String,
     /// The other user, or the group.
     chat: String,
@@ -83,7 +83,7 @@ impl MessageIdMap {
         if (1..=MESSAGE_ID_BYTES_MAX).contains(&id.len()) && !id.contains(char::is_control) {
             self.changed_at.get_or_insert_with(Instant::now);
             self.insert(IdMapping {
-                place: message_ref,
+                message_ref,
                 id: id.to_owned(),
                 chat: chat.to_owned(),
                 author: envelope.from.clone(),
@@ -126,7 +126,7 @@ impl MessageIdMap {
             Some(message_ref) => {
                 let existing = self
                     .in_chat(chat)
-                    .find(|mapping| mapping.place == message_ref);
+                    .find(|mapping| mapping.message_ref == message_ref);
                 let default_author = if redacts { own_user } else { "" };
                 (
                     message_ref,
@@ -139,7 +139,7 @@ impl MessageIdMap {
                     mapping.id == id && (!redacts || mapping.author == own_user)
                 };
                 let existing = self.in_chat(chat).rfind(is_match)?;
-                (existing.place, &*existing.author)
+                (existing.message_ref, &*existing.author)
             }
         };
         Some(Reference {
@@ -171,9 +171,10 @@ impl MessageIdMap {
             &relates_to.author
         };
         let existing = self.in_chat(chat).rfind(|mapping| {
-            let is_same_ref = [0, mapping.place.incarnation].contains(&message_ref.incarnation);
+            let is_same_ref =
+                [0, mapping.message_ref.incarnation].contains(&message_ref.incarnation);
             let is_same_ref = is_same_ref
-                && mapping.place.seq == message_ref.seq
+                && mapping.message_ref.seq == message_ref.seq
                 && mapping.form != ContentKind::Edit;
             is_same_ref && (is_in_room || mapping.author == *author)
         });

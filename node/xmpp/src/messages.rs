@@ -331,9 +331,11 @@ mod tests {
     #[test]
     fn plain_message_is_sent_as_text() {
         let sent = outgoing(
-            "<message xmlns='jabber:client' type='chat' to='x' id='0123456789abcdef'><body>Hi</body>\
-             <active xmlns='http://jabber.org/protocol/chatstates'/><request xmlns='urn:xmpp:receipts'/>\
-             <origin-id xmlns='urn:xmpp:sid:0' id='0123456789abcdef'/></message>",
+            "<message xmlns='jabber:client' type='chat' to='x' \
+             id='0123456789abcdef'><body>Hi</body><active \
+             xmlns='http://jabber.org/protocol/chatstates'/><request \
+             xmlns='urn:xmpp:receipts'/><origin-id xmlns='urn:xmpp:sid:0' \
+             id='0123456789abcdef'/></message>",
         );
         assert_eq!((sent.kind, &*sent.body), (Kind::Text, &b"Hi"[..]));
         assert_eq!(sent.id, "0123456789abcdef");
@@ -343,9 +345,10 @@ mod tests {
     #[test]
     fn forwards_allowlisted_elements() {
         let sent = outgoing(
-            "<message xmlns='jabber:client' type='chat' id='7'><body>Look</body><body xml:lang='de'>Schau</body>\
-             <x xmlns='jabber:x:oob'><url>https://a.example/b.jpg</url></x>\
-             <received xmlns='urn:xmpp:receipts' id='forged'/></message>",
+            "<message xmlns='jabber:client' type='chat' id='7'><body>Look</body><body \
+             xml:lang='de'>Schau</body><x \
+             xmlns='jabber:x:oob'><url>https://a.example/b.jpg</url></x><received \
+             xmlns='urn:xmpp:receipts' id='forged'/></message>",
         );
         assert_eq!(sent.kind, Kind::Stanza);
         let envelope = envelope(sent);
@@ -364,7 +367,9 @@ mod tests {
     fn drops_forged_payloads() {
         let forged = Stanza {
             text: "hi".to_owned(),
-            payload: "<payload xmlns='jabber:client'><sent xmlns='urn:xmpp:carbons:2'/><x xmlns='jabber:x:oob'/></payload>".to_owned(),
+            payload: "<payload xmlns='jabber:client'><sent xmlns='urn:xmpp:carbons:2'/><x \
+                 xmlns='jabber:x:oob'/></payload>"
+                .to_owned(),
             ..Stanza::default()
         };
         let malformed = Stanza {

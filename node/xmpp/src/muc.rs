@@ -1,6 +1,6 @@
 //! Exposes groups as multi-user chat rooms (XEP-0045).
 //!
-//! The group `group.NAME_FIELD` is the room `NAME_FIELD@groups.DOMAIN`. Every member is an
+//! The group `group.NAME` is the room `NAME@groups.DOMAIN`. Every member is an
 //! occupant, connected or not, because messages reach all of them. A member's [`nickname`] is their
 //! phone number. Only members may join. A client discovers its rooms through its bookmarks
 //! (XEP-0402).

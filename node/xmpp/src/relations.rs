@@ -234,8 +234,9 @@ mod tests {
     /// text. XMPP apps receive the original elements.
     #[test]
     fn xmpp_relations_reach_native_and_xmpp_clients() {
-        let reply = "<body>&gt; 🍵?\nYes</body><reply xmlns='urn:xmpp:reply:0' id='m'/>\
-                     <fallback xmlns='urn:xmpp:fallback:0' for='urn:xmpp:reply:0'><body end='5' start='0'/></fallback>";
+        let reply = "<body>&gt; 🍵?\nYes</body><reply xmlns='urn:xmpp:reply:0' id='m'/><fallback \
+             xmlns='urn:xmpp:fallback:0' for='urn:xmpp:reply:0'><body end='5' \
+             start='0'/></fallback>";
         let reactions = "<reactions xmlns='urn:xmpp:reactions:0' id='m'><reaction>🍵</reaction>\
                          <reaction>👍</reaction></reactions>";
         let none = "<reactions xmlns='urn:xmpp:reactions:0' id='m'/>";
@@ -264,7 +265,8 @@ mod tests {
     fn native_reference_becomes_element_or_fallback_text() {
         let deleted = format!("<body>{DELETED_TEXT}</body>");
         let retraction = format!(
-            "{RETRACT}<fallback xmlns='urn:xmpp:fallback:0' for='urn:xmpp:message-retract:1'/>{deleted}"
+            "{RETRACT}<fallback xmlns='urn:xmpp:fallback:0' \
+             for='urn:xmpp:message-retract:1'/>{deleted}"
         );
         for (envelope, if_known, if_unknown) in [
             (

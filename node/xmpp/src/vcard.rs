@@ -56,8 +56,8 @@ mod tests {
 
     #[test]
     fn vcard_round_trips_name_and_avatar() {
-        let text = "<vCard xmlns='vcard-temp'><FN>Ann Example</FN><PHOTO><TYPE>image/png</TYPE><BINVAL>iVBO\nRw==\
-                    </BINVAL></PHOTO><URL>https://a.example</URL></vCard>";
+        let text = "<vCard xmlns='vcard-temp'><FN>Ann \
+             Example</FN><PHOTO><TYPE>image/png</TYPE><BINVAL>iVBO\nRw==</BINVAL></PHOTO><URL>https://a.example</URL></vCard>";
         let parsed = parse_vcard(&xml::parse(text, 1000).unwrap()).unwrap();
         assert_eq!(parsed.name, "Ann Example");
         assert_eq!(

@@ -57,10 +57,10 @@ class ModelServer {
       case 'write':
         for (const text of args) await this.roost.send(BOB, text)
         return
-      case 'hear':
+      case 'expect':
         for (const [ahead, text] of args.entries()) await this.#expectSend(text, BigInt(ahead + 1))
         return
-      case 'answer': {
+      case 'respond': {
         const { id, to, producerId, position } = this.#last(name)
         this.#producers.set(producerId, position)
         return this.socket.emit({
@@ -70,7 +70,7 @@ class ModelServer {
       }
       case 'reject':
         return this.#reject(this.#last(name), parseError(arg))
-      case 'cut':
+      case 'disconnect':
         return this.socket.onerror?.()
       case 'goodbye':
         return this.socket.emit({ case: 'goodbye', value: { error: parseError(name) } })
@@ -104,7 +104,7 @@ class ModelServer {
         }
         return this.socket.emit({ case: 'receipts', value: { receipts: [receipt] } })
       }
-      case 'untold':
+      case 'unreported':
         return void this.#unreported.set(this.#last(name).id, parseStatus(arg))
       case 'missed':
         return this.socket.emit({ case: 'receipts', value: { missedUpTo: ++this.#revision } })

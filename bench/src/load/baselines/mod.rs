@@ -27,7 +27,7 @@ pub(super) async fn open(
         Load::Storm(users, messages) => {
             Ok(storm::open(protocol, servers, users, messages, recorder))
         }
-        Load::Careful(..) | Load::Flood(_) | Load::Groups(_) => {
+        Load::ReliablePairs(..) | Load::Flood(_) | Load::Groups(_) => {
             bail!("this load is only supported for Roost")
         }
     }

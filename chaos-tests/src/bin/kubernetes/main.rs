@@ -106,7 +106,7 @@ enum Procedure {
     Documented(&'static str),
     /// The "Update" section, with a nonexistent tag.
     WrongTag,
-    /// The "Maintain a host" section, applied to the host of the last pod.
+    /// The "Host maintenance" section, applied to the host of the last pod.
     Maintenance,
     /// A script that injects a fault.
     Fault(&'static str),
@@ -119,11 +119,11 @@ const PROCEDURES: [(&str, &[(&str, Procedure)]); 3] = [
     (
         "three-nodes",
         &[
-            ("from 3 to 5 pods", Documented("More pods")),
+            ("from 3 to 5 pods", Documented("Scale up")),
             ("update", Documented("Update")),
             ("update with a wrong tag", WrongTag),
-            ("rollback", Documented("Go back")),
-            ("from 5 to 3 pods", Documented("Fewer pods")),
+            ("rollback", Documented("Roll back")),
+            ("from 5 to 3 pods", Documented("Scale down")),
             ("host maintenance", Maintenance),
             ("killed pod", Fault(KILL_POD)),
             ("lost volume", Fault(LOSE_VOLUME)),
@@ -132,7 +132,7 @@ const PROCEDURES: [(&str, &[(&str, Procedure)]); 3] = [
     (
         "three-zones",
         &[
-            ("from 3 to 5 pods", Documented("More pods")),
+            ("from 3 to 5 pods", Documented("Scale up")),
             ("update", Documented("Update")),
             ("lost zone", Fault(LOSE_ZONE)),
         ],
@@ -241,7 +241,7 @@ impl Operator {
         for (name, procedure) in procedures {
             let before = load.progress().accepted();
             history.record(Event::Fault {
-                what: (*name).to_owned(),
+                description: (*name).to_owned(),
             });
             let start = Instant::now();
             let result =
@@ -276,7 +276,7 @@ impl Operator {
 
     async fn run_procedure(&self, procedure: Procedure) -> Result<()> {
         match procedure {
-            Documented(title @ ("Update" | "Go back")) => {
+            Documented(title @ ("Update" | "Roll back")) => {
                 check_rolling(self.follow_section(title, &[])).await??;
             }
             Documented(title) => self.follow_section(title, &[]).await?,
@@ -293,7 +293,7 @@ impl Operator {
             Maintenance => {
                 const HOST: &str = "--output=jsonpath={.items[-1:].spec.nodeName}";
                 let host = kubectl(&["get", "pods", HOST]).await?;
-                self.follow_section("Maintain a host", &[("HOST", &host)])
+                self.follow_section("Host maintenance", &[("HOST", &host)])
                     .await?;
             }
             Fault(script) => drop(self.run_script(&format!("{PROLOGUE}{script}")).await?),
@@ -396,7 +396,7 @@ async fn old_version_substitution(readme: &str) -> Result<Option<(String, String
     let apply = match minor {
         27.. => return Ok(None),
         21.. => format!("{APPLY} --validate=false"),
-        _ => match &readme::parse_section(readme, "Old versions of Kubernetes")?[..] {
+        _ => match &readme::parse_section(readme, "Older Kubernetes versions")?[..] {
             [Step::Run(apply)] => apply.trim_end().to_owned(),
             _ => bail!("expected exactly one command for old versions in the README"),
         },

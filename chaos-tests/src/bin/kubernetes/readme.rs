@@ -68,7 +68,7 @@ mod tests {
     fn readme_update_preserves_pod_count() -> Result<()> {
         let readme = include_str!("../../../../deploy/README.md");
         let mut file = String::new();
-        for title in ["Create the cluster", "More pods", "Update"] {
+        for title in ["Create the cluster", "Scale up", "Update"] {
             for step in parse_section(readme, title)? {
                 if let Step::Write(change) = step {
                     file = merge(&file, &change);
@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn section_without_steps_is_error() {
-        let readme = "# A\n\n### B\n\n```sh\nls\n```\n\ntext\n\n```\nout\n```\n\n### C\n\n## D\n```sh\nls\n```\n";
+        let readme = "# A\n\n### B\n\n```sh\nls\n```\n\ntext\n\n```\nout\n```\n\n### C\n\n## \
+             D\n```sh\nls\n```\n";
         assert_eq!(
             parse_section(readme, "B").ok(),
             Some(vec![Step::Run("ls".to_owned())])

@@ -147,14 +147,14 @@ impl Mirror {
                 client,
                 to,
                 id,
-                place: message_ref,
+                message_ref,
             });
         }
-        self.history.record(Event::Ticked {
+        self.history.record(Event::ReceiptReceived {
             client,
             to,
             id,
-            tick: status,
+            status,
         });
         self.read += usize::from(status == DeliveryStatus::Read);
         Ok(())
@@ -180,7 +180,7 @@ impl Mirror {
         }
         self.history.record(Event::Delivered {
             client,
-            place: message_ref,
+            message_ref,
             from: self.peer.clone(),
             id: message.id.clone(),
             body: Digest::of(message.text.as_bytes()),

@@ -35,7 +35,8 @@ const NO_SYNC_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
 async fn votes_and_entries_are_synced_before_response() -> Result<()> {
     let counts = trace_and_check(&[]).await?;
     println!(
-        "{} accepted responses, {} append responses and {} granted votes were each preceded by their sync",
+        "{} accepted responses, {} append responses and {} granted votes were each preceded by \
+         their sync",
         counts.accepted, counts.appends, counts.votes
     );
     Ok(())
@@ -48,7 +49,8 @@ async fn detects_missing_syncs() -> Result<()> {
     match trace_and_check(&[("LD_PRELOAD", NO_SYNC_LIBRARY)]).await {
         Ok(_) => {
             bail!(
-                "every response appeared to be synced although syncs were disabled, so the trace proves nothing"
+                "every response appeared to be synced although syncs were disabled, so the trace \
+                 proves nothing"
             )
         }
         Err(error) => {

@@ -253,7 +253,8 @@ fn check_accepted(nodes: &[NodeTrace], id: &str, sent_us: u64) -> Result<()> {
     let count = synced.count();
     ensure!(
         count >= MAJORITY,
-        "the `accepted` response to {id} {NOT_SYNCED}: only {count} of {} nodes had synced the message",
+        "the `accepted` response to {id} {NOT_SYNCED}: only {count} of {} nodes had synced the \
+         message",
         nodes.len()
     );
     Ok(())

@@ -85,7 +85,8 @@ async fn no_request_writes_more_than_a_multiple_of_the_rate_limits() -> Result<(
     const ENTRY_BYTES: u64 = 2_400;
     const IN_FLIGHT: u64 = 4;
     let rates = format!(
-        "[session]\nmessages_per_second = {MESSAGES_PER_SECOND}\nbytes_per_second = {BYTES_PER_SECOND}"
+        "[session]\nmessages_per_second = {MESSAGES_PER_SECOND}\nbytes_per_second = \
+         {BYTES_PER_SECOND}"
     );
     let (cluster, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
     // Measures the writes of one kind of request, as a percentage of the allowed entries or bytes.
@@ -187,7 +188,8 @@ async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
     // An eighth of the queue is not counted, and one user gets half of the rest.
     const SHARE: u64 = ENTRIES_MAX / 8 + (ENTRIES_MAX - ENTRIES_MAX / 8) / 2;
     let settings = format!(
-        "[queue]\nentries_max = {ENTRIES_MAX}\n[session]\nmessages_per_second = 0\nbytes_per_second = 0"
+        "[queue]\nentries_max = {ENTRIES_MAX}\n[session]\nmessages_per_second = \
+         0\nbytes_per_second = 0"
     );
     let (cluster, _phones) = start(Setup::nodes(1).shards(1).toml(settings)).await?;
     let kinds = RequestKind::all();

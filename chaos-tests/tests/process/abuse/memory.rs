@@ -151,7 +151,8 @@ impl Transport {
             (_, Some(User { device, password })) => {
                 let login = STANDARD.encode(format!("\0{}\0{password}", device.user));
                 let login = format!(
-                    "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>{login}</auth>"
+                    "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' \
+                     mechanism='PLAIN'>{login}</auth>"
                 );
                 let bind = "<iq xmlns='jabber:client' type='set' id='b'>\
                             <bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>";

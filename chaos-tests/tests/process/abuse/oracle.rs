@@ -62,10 +62,11 @@ async fn add_stranger(cluster: &TestCluster, grpc: &Grpc) -> Result<XmppClient> 
     };
     grpc.call_ok(&stranger, "SetProfile", &profile).await?;
     let mut client = log_in_xmpp(cluster, &stranger).await?;
-    let publish = "<presence/><iq type='set' id='p'><pubsub xmlns='http://jabber.org/protocol/pubsub'>\
-        <publish node='keys'><item id='1'><key xmlns='test'/></item></publish><publish-options>\
-        <x xmlns='jabber:x:data' type='submit'><field var='pubsub#access_model'><value>open</value>\
-        </field></x></publish-options></pubsub></iq>";
+    let publish = "<presence/><iq type='set' id='p'><pubsub \
+         xmlns='http://jabber.org/protocol/pubsub'><publish node='keys'><item id='1'><key \
+         xmlns='test'/></item></publish><publish-options><x xmlns='jabber:x:data' \
+         type='submit'><field \
+         var='pubsub#access_model'><value>open</value></field></x></publish-options></pubsub></iq>";
     let published = query(&mut client, "p", publish).await?;
     ensure!(
         attribute(&published, "type") == Some("result"),

@@ -47,7 +47,9 @@ pub enum Error {
         source: io::Error,
     },
     /// The token file does not contain a valid token.
-    #[error("{} does not contain an admin token; expected one line of 43 characters: letters, digits, '-' and '_'", path.display())]
+    #[error(
+        "{} does not contain an admin token; expected one line of 43 characters: letters, \
+         digits, '-' and '_'", path.display())]
     NotAToken {
         /// Path of the file.
         path: PathBuf,

@@ -99,13 +99,15 @@ pub enum Error {
     Unterminated,
     /// On reload, limits that were previously set are missing.
     #[error(
-        "config: the file no longer sets {}; is it complete? To return to a default, set it explicitly",
+        "config: the file no longer sets {}; is it complete? To return to a default, set it \
+         explicitly",
         .0.join(", ")
     )]
     Omitted(Vec<&'static str>),
     /// A setting differs from the value fixed at bootstrap.
     #[error(
-        "config: {key} is {value}, but the cluster was created with {fixed}, and that cannot be changed"
+        "config: {key} is {value}, but the cluster was created with {fixed}, and that cannot be \
+         changed"
     )]
     Immutable {
         /// The setting.

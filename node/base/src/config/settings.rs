@@ -264,7 +264,7 @@ section! {
         /// rolling restarts. Optional only for a single-node cluster on loopback.
         tokens: Vec<Token> = Vec::new();
         /// Number of user shards. Must be a power of two, and cannot be changed later; see [how to
-        /// choose it](OPERATIONS.md#found-a-cluster). 0 uses the existing cluster's value, or 16
+        /// choose it](OPERATIONS.md#bootstrap-a-cluster). 0 uses the existing cluster's value, or 16
         /// for a new cluster.
         shards: u32 = 0, within 0..=65_536;
         /// Number of replicas per shard, each on a different node. While there are fewer nodes,
@@ -317,7 +317,7 @@ section! {
         /// values are rejected with `INVALID`.
         ttl_max_ms: u64 = 30 * DAY, within 1..=3650 * DAY;
         /// Maximum size of a message body. Larger sends fail with the final error
-        /// `OVERSIZE_PROBABILITY`.
+        /// `TOO_LARGE`.
         body_bytes_max: u64 = 64 * KIB, within 1..=MIB;
         /// Time for which a message id is retained for deduplication, counted from its acceptance
         /// and again from its expiry. Older sends are rejected with `ID_TOO_OLD`. Rounded up to
@@ -367,7 +367,7 @@ section! {
 }
 
 section! {
-    /// Delivery of sign-up PINs by SMS. See [SMS](OPERATIONS.md#text-messages).
+    /// Delivery of sign-up PINs by SMS. See [SMS](OPERATIONS.md#sms).
     Sms {
         /// SMS provider: `twilio` or `webhook`. Empty disables sign-up.
         provider: SmsProvider = SmsProvider::Off;
@@ -395,7 +395,7 @@ section! {
 section! {
     /// Images and other files that users send. See [Files](OPERATIONS.md#files).
     Media {
-        /// Maximum size of a file. Larger uploads fail with `OVERSIZE_PROBABILITY`.
+        /// Maximum size of a file. Larger uploads fail with `TOO_LARGE`.
         file_bytes_max: u64 = 100 * MIB, within 1..=GIB;
         /// Maximum total size of one user's files. Beyond it, uploads fail with `QUEUE_FULL`.
         user_bytes_max: u64 = GIB, within MIB..=1024 * GIB;

@@ -75,12 +75,14 @@ impl Config {
         require(
             self.insecure || self.plaintext_listener().is_none(),
             "listen",
-            "has a non-loopback client address without encryption: set tls.certificate and tls.key, or insecure = true if a proxy terminates TLS",
+            "has a non-loopback client address without encryption: set tls.certificate and \
+             tls.key, or insecure = true if a proxy terminates TLS",
         )?;
         require(
             listen.admin.ip().is_loopback(),
             "listen.admin",
-            "must be a loopback address, because its connections are not encrypted; use ssh or kubectl exec for remote access",
+            "must be a loopback address, because its connections are not encrypted; use ssh or \
+             kubectl exec for remote access",
         )?;
         require(
             self.tls.certificate.as_os_str().is_empty() == self.tls.key.as_os_str().is_empty(),
@@ -120,7 +122,8 @@ impl Config {
                 .nth(1)
                 .is_some_and(|first| ROUTES.contains(&first)),
             "web.url",
-            "has a path that starts with /api, /files, /media or /session, which are reserved by Roost",
+            "has a path that starts with /api, /files, /media or /session, which are reserved by \
+             Roost",
         )
     }
 
@@ -181,7 +184,8 @@ impl Config {
         require(
             !tokens.is_empty() || is_local && self.bootstrap_nodes() == [self.advertised_peer()],
             "cluster.tokens",
-            "is empty, so no other node could connect: generate a token with `roost token` and set it on all nodes",
+            "is empty, so no other node could connect: generate a token with `roost token` and \
+             set it on all nodes",
         )?;
         require(
             tokens.iter().all(|token| !token.reveal().is_empty()),
@@ -191,7 +195,8 @@ impl Config {
         require(
             is_local || tokens.iter().all(super::Token::is_strong),
             "cluster.tokens",
-            "contains a weak token while listen.peer is a non-loopback address, so any host could try to guess it: generate tokens with `roost token`",
+            "contains a weak token while listen.peer is a non-loopback address, so any host \
+             could try to guess it: generate tokens with `roost token`",
         )
     }
 
@@ -285,7 +290,8 @@ impl Config {
         require(
             is_secure || self.insecure,
             key,
-            "is a non-loopback URL without encryption, which could expose secrets: use https:// or set insecure = true",
+            "is a non-loopback URL without encryption, which could expose secrets: use https:// \
+             or set insecure = true",
         )
     }
 }

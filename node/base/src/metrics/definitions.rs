@@ -91,7 +91,8 @@ metrics! {
     Histogram ACCEPT_LATENCY = "roost_session_accept_latency_seconds", Seconds, in LATENCY_SECONDS;
         "Time from a send's arrival at its session until its acceptance is confirmed."
     Histogram DELIVERY_LATENCY = "roost_session_delivery_latency_seconds", Seconds, in DELIVERY_SECONDS;
-        "Time from a message's acceptance until it is sent to a device, including any time that the device was offline."
+        "Time from a message's acceptance until it is sent to a device, including any time that \
+         the device was offline."
     Gauge SESSIONS = "roost_session_open_sessions", Count;
         "Open sessions on this node, bounded by session.sessions_max."
     Counter SESSIONS_ENDED = "roost_session_ended_sessions_total", Count, by "reason";
@@ -99,7 +100,8 @@ metrics! {
     Gauge IN_FLIGHT_SENDS = "roost_session_in_flight_sends", Count;
         "Sends awaiting a response across all sessions, bounded by 1024 per session."
     Counter LIMITED_SENDS = "roost_session_limited_sends_total", Count;
-        "Sends temporarily rejected because the user reached session.messages_per_second or session.bytes_per_second."
+        "Sends temporarily rejected because the user reached session.messages_per_second or \
+         session.bytes_per_second."
     Gauge WINDOW_ENTRIES = "roost_session_window_entries", Count;
         "Unacknowledged entries sent to clients, bounded by 1024 per session."
     Gauge WINDOW_BYTES = "roost_session_window_bytes", Bytes;
@@ -113,7 +115,8 @@ metrics! {
 
     // Account API.
     Counter LIMITED_CALLS = "roost_accounts_limited_calls_total", Count, by "calls";
-        "Calls rejected by a per-address or per-user rate limit, by budget: sign_ups, pin_requests, pins, links, failed_logins, requests, changes, profiles, lookups."
+        "Calls rejected by a per-address or per-user rate limit, by budget: sign_ups, \
+         pin_requests, pins, links, failed_logins, requests, changes, profiles, lookups."
 
     // Shards, reported by their leaders.
     Gauge QUEUE_ENTRIES = "roost_shard_queue_entries", Count, by "shard";
@@ -123,11 +126,14 @@ metrics! {
     Gauge RECEIPT_BYTES = "roost_shard_receipt_bytes", Bytes, by "shard";
         "Bytes of receipts queued for devices in a shard, bounded by 16 MiB per user."
     Counter DROPPED_RECEIPTS = "roost_shard_dropped_receipts_total", Count;
-        "Receipts dropped at 16 MiB per user or after queue.ttl_max_ms. Devices that had not acknowledged them are notified."
+        "Receipts dropped at 16 MiB per user or after queue.ttl_max_ms. Devices that had not \
+         acknowledged them are notified."
     Counter EVICTED_ENTRIES = "roost_shard_evicted_entries_total", Count;
-        "Entries evicted from full queues after one of the user's devices had acknowledged them. Devices that missed them are notified."
+        "Entries evicted from full queues after one of the user's devices had acknowledged them. \
+         Devices that missed them are notified."
     Counter DROPPED_COPIES = "roost_shard_dropped_copies_total", Count;
-        "Copies of sent messages dropped because the sender's own queue was full. The sender's other devices do not receive them."
+        "Copies of sent messages dropped because the sender's own queue was full. The sender's \
+         other devices do not receive them."
     Histogram RECIPIENT_ENTRIES = "roost_shard_recipient_entries", Count, in ROW_COUNT;
         "Entries in the recipient's queue, sampled on each send, bounded by queue.entries_max."
     Histogram RECIPIENT_BYTES = "roost_shard_recipient_bytes", Bytes, in BYTES;
@@ -143,13 +149,18 @@ metrics! {
     Gauge OLDEST_ENTRY_AGE = "roost_shard_oldest_entry_age_seconds", Seconds, by "shard";
         "Age of the oldest entry in a shard; 0 if there is none."
     Gauge TIME_AHEAD = "roost_shard_time_ahead_seconds", Seconds, by "shard";
-        "Amount by which shard time, which drives message expiry, is ahead of the clocks of a majority of the shard's nodes. Decreases by 0.5 s per second."
+        "Amount by which shard time, which drives message expiry, is ahead of the clocks of a \
+         majority of the shard's nodes. Decreases by 0.5 s per second."
     Gauge OUTBOX_ROWS = "roost_shard_outbox_rows", Count, by "shard";
-        "Outbox rows in a shard, bounded by 1000000 receipts and 100000 message copies per destination."
+        "Outbox rows in a shard, bounded by 1000000 receipts and 100000 message copies per \
+         destination."
     Gauge OUTBOX_COPY_BYTES = "roost_shard_outbox_copy_bytes", Bytes, by "shard";
-        "Bytes of message copies waiting to be relayed to their senders' shards, bounded by 64 MiB per destination."
+        "Bytes of message copies waiting to be relayed to their senders' shards, bounded by 64 \
+         MiB per destination."
     Gauge DAILY_SMS = "roost_sms_daily_messages", Count, by "shard";
-        "SMS with PINs that the cluster requested on the most recent day (UTC) that had any, bounded by sms.per_day_max. Counted by the first shard, or by the second while the first has no leader."
+        "SMS with PINs that the cluster requested on the most recent day (UTC) that had any, \
+         bounded by sms.per_day_max. Counted by the first shard, or by the second while the first \
+         has no leader."
     Counter EXPIRED_ENTRIES = "roost_shard_expired_entries_total", Count;
         "Entries that expired before any device received them. Their senders are notified."
     Counter RECEIPTS = "roost_shard_receipts_total", Count, by "status";
@@ -171,15 +182,19 @@ metrics! {
     Gauge PENDING_READS = "roost_replica_pending_reads", Count, by "shard";
         "Reads waiting for a quorum to confirm the leader, bounded by 16384 per shard."
     Gauge ATTACHMENTS = "roost_replica_attachments", Count, by "shard";
-        "Device attachments at a shard leader. Together with watches, bounded by the larger of session.sessions_max and 100000."
+        "Device attachments at a shard leader. Together with watches, bounded by the larger of \
+         session.sessions_max and 100000."
     Gauge WATCHES = "roost_replica_watches", Count, by "shard";
         "Watches at a shard leader, including send-only sessions."
     Gauge OUTBOX_SIGNALS = "roost_replica_outbox_signals", Count;
-        "Pending notifications about outbox rows, bounded by twice the number of shards that this node leads times the total number of shards."
+        "Pending notifications about outbox rows, bounded by twice the number of shards that \
+         this node leads times the total number of shards."
     Gauge CORRUPT_REPLICAS = "roost_replica_corrupt_replicas", Count;
-        "Replicas on this node that stopped because of data corruption and await replacement. If nonzero, check the disk."
+        "Replicas on this node that stopped because of data corruption and await replacement. If \
+         nonzero, check the disk."
     Gauge LOST_REPLICAS = "roost_replica_lost_replicas", Count;
-        "Replicas on this node that were lost with its store and await replacement. If nonzero, the node is rebuilding."
+        "Replicas on this node that were lost with its store and await replacement. If nonzero, \
+         the node is rebuilding."
     Counter MOVES = "roost_replica_moves_total", Count;
         "Replicas moved to another node or replaced on the same node, counted by the shard leader."
     Gauge PLACED_REPLICAS = "roost_replica_placed_replicas", Count, by "shard";
@@ -187,33 +202,43 @@ metrics! {
     Gauge MOVING_REPLICAS = "roost_replica_moving_replicas", Count;
         "Replicas being moved or replaced across the cluster, as seen by this node."
     Counter CONSISTENCY_CHECKS = "roost_replica_consistency_checks_total", Count, by "result";
-        "Consistency checks of this node's replicas, by result: match, mismatch (must never happen), or incomplete (a replica was down or too slow)."
+        "Consistency checks of this node's replicas, by result: match, mismatch (must never \
+         happen), or incomplete (a replica was down or too slow)."
     Counter RESTARTS = "roost_replica_restarts_total", Count;
         "Replicas on this node that were restarted because their Raft task died."
 
     // Raft.
     Gauge RAFT_ROLE = "roost_raft_role", Count, by "shard";
-        "This node's role in a shard: 0 none or failed, 1 learner, 2 follower, 3 candidate or leader without a majority, 4 leader."
+        "This node's role in a shard: 0 none or failed, 1 learner, 2 follower, 3 candidate or \
+         leader without a majority, 4 leader."
     Gauge RAFT_TERM = "roost_raft_current_term", Count, by "shard";
         "Latest Raft term of the shard known to this node."
     Gauge LOG_BYTES = "roost_raft_log_bytes", Bytes, by "shard";
-        "Size of the Raft log of this node's replica. The total across replicas is bounded by raft.log_bytes_max."
+        "Size of the Raft log of this node's replica. The total across replicas is bounded by \
+         raft.log_bytes_max."
     Gauge LOG_CACHE_BYTES = "roost_raft_log_cache_bytes", Bytes;
-        "Size of the log entry cache shared by all replicas on this node, bounded by one sixth of storage.memory_bytes."
+        "Size of the log entry cache shared by all replicas on this node, bounded by one sixth \
+         of storage.memory_bytes."
     Gauge ROW_CACHE_BYTES = "roost_raft_row_cache_bytes", Bytes;
-        "Size of the decoded row caches of all replicas on this node, bounded by 256 KiB per replica for each of six row kinds."
+        "Size of the decoded row caches of all replicas on this node, bounded by 256 KiB per \
+         replica for each of six row kinds."
     Gauge PENDING_APPLY_BYTES = "roost_raft_pending_apply_bytes", Bytes;
-        "Bytes of committed entries that this node's followers have deferred to apply in a batch, bounded by 512 KiB per replica."
+        "Bytes of committed entries that this node's followers have deferred to apply in a \
+         batch, bounded by 512 KiB per replica."
     Gauge PENDING_APPENDS = "roost_raft_pending_appends", Count, by "shard";
         "Append requests queued at this node's replica of a shard, bounded by 8."
     Counter SNAPSHOTS = "roost_raft_installed_snapshots_total", Count;
-        "Snapshots installed by this node's replicas because the entries that they needed had been purged from the leader's log."
+        "Snapshots installed by this node's replicas because the entries that they needed had \
+         been purged from the leader's log."
     Counter REJECTED_SNAPSHOTS = "roost_raft_rejected_snapshots_total", Count;
         "Corrupt snapshots received by this node's replicas. They are discarded and resent."
     Counter EXPIRED_SNAPSHOTS = "roost_raft_expired_snapshots_total", Count;
-        "Snapshots that this node aborted after one sixth of storage.purge_deadline_ms and restarted at a higher rate. If this keeps rising, increase raft.snapshot_bytes_per_second."
+        "Snapshots that this node aborted after one sixth of storage.purge_deadline_ms and \
+         restarted at a higher rate. If this keeps rising, increase \
+         raft.snapshot_bytes_per_second."
     Counter SENT_SNAPSHOT_BYTES = "roost_raft_sent_snapshot_bytes_total", Bytes;
-        "Snapshot bytes sent by this node. Limited by raft.snapshot_bytes_per_second, except for snapshots that timed out at that rate."
+        "Snapshot bytes sent by this node. Limited by raft.snapshot_bytes_per_second, except for \
+         snapshots that timed out at that rate."
     Counter RECEIVED_SNAPSHOT_BYTES = "roost_raft_received_snapshot_bytes_total", Bytes;
         "Snapshot bytes received by this node's replicas. Increases while they catch up."
     Gauge SENDING_SNAPSHOTS = "roost_raft_sending_snapshots", Count;
@@ -221,7 +246,8 @@ metrics! {
     Gauge RECEIVING_SNAPSHOTS = "roost_raft_receiving_snapshots", Count;
         "Replicas on this node that are receiving a snapshot."
     Gauge RAFT_LAG = "roost_raft_lag_entries", Count, by "shard";
-        "Log entries known to this replica that it has neither applied nor deferred for a batched apply."
+        "Log entries known to this replica that it has neither applied nor deferred for a \
+         batched apply."
 
     // Storage.
     Histogram SYNC_LATENCY = "roost_storage_sync_latency_seconds", Seconds, in LATENCY_SECONDS;
@@ -229,25 +255,31 @@ metrics! {
     Histogram SYNC_CALLBACKS = "roost_storage_sync_callbacks", Count, in COUNT;
         "Callers served by one fsync, which shows the effect of group commit."
     Gauge PENDING_SYNCS = "roost_storage_pending_syncs", Count;
-        "Callers waiting for the next fsync. Bounded, because each replica has at most one append and one vote pending."
+        "Callers waiting for the next fsync. Bounded, because each replica has at most one \
+         append and one vote pending."
     Counter SYNC_STALLS = "roost_storage_sync_stalls_total", Count;
-        "Syncs that took longer than three times raft.election_timeout_ms, causing the node to stop its heartbeats."
+        "Syncs that took longer than three times raft.election_timeout_ms, causing the node to \
+         stop its heartbeats."
     Gauge MISSING_FILES = "roost_media_missing_files", Count;
         "User files whose copy is missing on this node. The node fetches them from its peers."
     Counter TIERING_FAILURES = "roost_media_tiering_failures_total", Count;
-        "Failed attempts to move files to media.bucket. The files stay on the nodes' disks until an attempt succeeds."
+        "Failed attempts to move files to media.bucket. The files stay on the nodes' disks until \
+         an attempt succeeds."
     Gauge DISK_FREE_BYTES = "roost_storage_disk_free_bytes", Bytes;
         "Free bytes on the file system of the data directory."
     Gauge DISK_FREE_RATIO = "roost_storage_disk_free_ratio", Count;
-        "Free fraction of the file system's bytes or inodes, whichever is smaller. Sends are rejected below storage.disk_reserve_percent."
+        "Free fraction of the file system's bytes or inodes, whichever is smaller. Sends are \
+         rejected below storage.disk_reserve_percent."
     Gauge BLOCK_CACHE_BYTES = "roost_storage_block_cache_bytes", Bytes;
         "Size of the block cache for table files, bounded by the remainder of storage.memory_bytes."
     Gauge WRITE_BUFFER_BYTES = "roost_storage_write_buffer_bytes", Bytes;
-        "Bytes of writes not yet flushed to a table file, bounded by seven twelfths of storage.memory_bytes and by 128 MiB."
+        "Bytes of writes not yet flushed to a table file, bounded by seven twelfths of \
+         storage.memory_bytes and by 128 MiB."
     Gauge WAL_BYTES = "roost_storage_wal_bytes", Bytes;
         "Total size of the write-ahead log files, bounded by 256 MiB."
     Gauge DELETED_RANGES = "roost_storage_deleted_ranges", Count;
-        "Key ranges whose deleted rows may still be in files, excluding ranges currently being purged, bounded by 32768."
+        "Key ranges whose deleted rows may still be in files, excluding ranges currently being \
+         purged, bounded by 32768."
     Histogram PURGE_LATENCY = "roost_storage_purge_latency_seconds", Seconds, in LATENCY_SECONDS;
         "Duration of one purge of deleted rows from all files."
     Counter PURGED_RANGES = "roost_storage_purged_ranges_total", Count;
@@ -261,7 +293,8 @@ metrics! {
     Counter FORWARDS = "roost_router_forwards_total", Count, by "outcome";
         "Requests sent to a shard leader, including retries, by outcome."
     Gauge OUTBOX_RELAYS = "roost_router_outbox_relays", Count;
-        "Tasks that relay outbox rows to other shards, bounded by twice the number of shards that this node leads times the total number of shards."
+        "Tasks that relay outbox rows to other shards, bounded by twice the number of shards \
+         that this node leads times the total number of shards."
     Counter OUTBOX_RETRIES = "roost_router_outbox_retries_total", Count;
         "Failed attempts to relay outbox rows to their destination. They are retried."
     Counter DROPPED_OUTBOX_ROWS = "roost_router_dropped_outbox_rows_total", Count;
@@ -277,9 +310,11 @@ metrics! {
     Gauge SERVED_CALLS = "roost_peer_served_calls", Count, by "lane";
         "Incoming calls that this node is handling, bounded by 8192 per peer."
     Gauge PENDING_GRANTS = "roost_peer_pending_grants", Count;
-        "Grants and detaches waiting to be sent, bounded by one per push or attachment that they respond to."
+        "Grants and detaches waiting to be sent, bounded by one per push or attachment that they \
+         respond to."
     Counter FAILED_CALLS = "roost_peer_failed_calls_total", Count, by "reason";
-        "Calls that received no response, by reason: unreachable, timed_out, overloaded, too_large, failed."
+        "Calls that received no response, by reason: unreachable, timed_out, overloaded, \
+         too_large, failed."
     Counter LATE_REPLIES = "roost_peer_late_replies_total", Count;
         "Responses dropped because the call's deadline had passed."
     Histogram FRAME_MESSAGES = "roost_peer_frame_messages", Count, in COUNT;
@@ -299,13 +334,15 @@ metrics! {
     Counter WEBHOOK_CALLS = "roost_webhook_calls_total", Count, by "result";
         "Calls to service account webhooks, by result: done, retried (will be retried)."
     Counter REJECTED_REPLIES = "roost_webhook_rejected_replies_total", Count;
-        "Webhook replies that were not sent because they were malformed, replied to another reply, or were rejected."
+        "Webhook replies that were not sent because they were malformed, replied to another \
+         reply, or were rejected."
     Gauge OPEN_WEBHOOK_CALLS = "roost_webhook_open_calls", Count, by "attempt";
         "Webhook calls in flight on this node, by attempt: first, repeated. Each is bounded by 32."
 
     // Push notifications.
     Counter PUSH_NOTIFICATIONS = "roost_push_notifications_total", Count, by "result";
-        "Push notifications, by result: sent, retried (will be retried), invalid_token (the device receives no further notifications)."
+        "Push notifications, by result: sent, retried (will be retried), invalid_token (the \
+         device receives no further notifications)."
     Histogram PUSH_DELAY = "roost_push_delay_seconds", Seconds, in DELIVERY_SECONDS;
         "Time from scheduling a push notification until the push service has accepted it."
     Gauge IN_FLIGHT_PUSH_NOTIFICATIONS = "roost_push_in_flight_notifications", Count, by "service";
@@ -317,11 +354,13 @@ metrics! {
     Gauge CANARY_WAIT = "roost_canary_oldest_wait_seconds", Seconds, by "shard";
         "Age of the oldest canary message that has not arrived; 0 if there is none."
     Counter CANARY_LOST = "roost_canary_lost_messages_total", Count;
-        "Accepted canary messages that did not arrive before a later one. If nonzero, Roost has lost a message."
+        "Accepted canary messages that did not arrive before a later one. If nonzero, Roost has \
+         lost a message."
 
     // Node-wide metrics.
     Gauge CERTIFICATE_EXPIRY = "roost_node_certificate_expiry_timestamp_seconds", Seconds;
-        "Expiry time of the TLS certificate for client connections, in seconds since the Unix epoch. Absent if the node has none."
+        "Expiry time of the TLS certificate for client connections, in seconds since the Unix \
+         epoch. Absent if the node has none."
     Gauge BACKUP_AGE = "roost_node_backup_age_seconds", Seconds;
         "Age of the cluster's latest complete backup. Absent until there is one."
     Gauge CLOCK_OFFSET = "roost_node_clock_offset_seconds", Seconds;
@@ -329,9 +368,11 @@ metrics! {
     Gauge CONNECTIONS = "roost_node_open_connections", Count, by "port";
         "Open connections to this node, by port, bounded by roost_node_connections_limit."
     Gauge CONNECTIONS_LIMIT = "roost_node_connections_limit", Count, by "port";
-        "Maximum number of connections per port, derived from the process's open file limit and session.sessions_max."
+        "Maximum number of connections per port, derived from the process's open file limit and \
+         session.sessions_max."
     Counter CLOSED_CONNECTIONS = "roost_node_closed_connections_total", Count, by "reason";
-        "Connections closed by the node, by reason: silent (no valid request in time), crowded_out (unauthenticated, evicted to free capacity), rejected (at capacity)."
+        "Connections closed by the node, by reason: silent (no valid request in time), \
+         crowded_out (unauthenticated, evicted to free capacity), rejected (at capacity)."
     Gauge PENDING_LOG_LINES = "roost_node_pending_log_lines", Count;
         "Log lines waiting to be written to standard error, bounded by 8192."
     Counter DROPPED_LOG_LINES = "roost_node_dropped_log_lines_total", Count;
@@ -339,5 +380,6 @@ metrics! {
     Gauge READY = "roost_node_ready", Count;
         "1 if the node is ready, otherwise 0."
     Gauge CONFIG_LIMIT = "roost_config_limit", Count, by "setting";
-        "Value of a configurable limit, by setting. Divide the corresponding gauge by it to get the utilization."
+        "Value of a configurable limit, by setting. Divide the corresponding gauge by it to get \
+         the utilization."
 }

@@ -216,7 +216,8 @@ async fn write(
         Ok(true) => Ok(()),
         Ok(false) => Err(Failure::new(
             Exit::Unavailable,
-            "the backup is missing files that the cluster cannot read; the next backup will retry them",
+            "the backup is missing files that the cluster cannot read; the next backup will \
+             retry them",
         )),
         Err(error) => Err(to_failure(error)),
     };
@@ -257,7 +258,8 @@ async fn ensure_cluster_stopped(repository: &Repository, cluster: &str) -> anyho
     for newest in repository.select(None, Some(cluster)).await? {
         anyhow::ensure!(
             Duration::from_secs(newest.time_s) + STOPPED_AFTER < now,
-            "nothing was deleted: that cluster wrote backup {newest} and may still be running. Compare its id with `roost status`; if it is permanently stopped, add --force"
+            "nothing was deleted: that cluster wrote backup {newest} and may still be running. \
+             Compare its id with `roost status`; if it is permanently stopped, add --force"
         );
     }
     Ok(())

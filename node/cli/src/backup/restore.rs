@@ -72,7 +72,11 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         ", unless replayed"
     };
     output.print_line(format!(
-        "All changes since {} have been rolled back{replay_hint}: removed devices, erased accounts and revoked tokens are back, and later blocks and accounts are gone.\nNext: make sure that no node of the old cluster is running. Start this node with the same settings, then start the others with empty data directories. The new admin token is in {}.",
+        "All changes since {} have been rolled back{replay_hint}: removed devices, erased \
+         accounts and revoked tokens are back, and later blocks and accounts are gone.\nNext: \
+         make sure that no node of the old cluster is running. Start this node with the same \
+         settings, then start the others with empty data directories. The new admin token is in \
+         {}.",
         format_time(contents.time_ms),
         config.data_dir.display(),
     ))?;
@@ -91,7 +95,8 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         .count();
     if unresolved > 0 {
         eprintln!(
-            "warning: {unresolved} lines were NOT replayed or only PARTLY replayed; review them before clients connect"
+            "warning: {unresolved} lines were NOT replayed or only PARTLY replayed; review them \
+             before clients connect"
         );
     }
     output.finish(Ok(()))
@@ -108,7 +113,8 @@ async fn select_backup(repository: &Repository, selection: &Selection) -> Result
         names => {
             let describe = |name: &Name| format!("{} (latest backup: {name})", name.cluster);
             Err(Failure::usage(format!(
-                "the repository contains backups of several clusters; choose one with --cluster: {}",
+                "the repository contains backups of several clusters; choose one with --cluster: \
+                 {}",
                 names.iter().map(describe).collect::<Vec<_>>().join(", ")
             )))
         }

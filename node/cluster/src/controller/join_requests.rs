@@ -82,7 +82,8 @@ impl Controller {
             .filter(|remaining| !remaining.is_zero())
         {
             return Err(format!(
-                "{conflict}. If that disk is lost, this node will replace it in {} s, or immediately after `roost node remove {name} --lost`",
+                "{conflict}. If that disk is lost, this node will replace it in {} s, or \
+                 immediately after `roost node remove {name} --lost`",
                 remaining.as_secs() + 1
             ));
         }
@@ -94,7 +95,8 @@ impl Controller {
         }
         if let Some((shard, loss)) = losses.iter().find(|(_, loss)| *loss != Loss::Nothing) {
             return Err(format!(
-                "{conflict}, and still needs that disk: without it, shard {shard} {loss}. Check that its volume is mounted and that the other nodes are running"
+                "{conflict}, and still needs that disk: without it, shard {shard} {loss}. Check \
+                 that its volume is mounted and that the other nodes are running"
             ));
         }
         // The new node has its predecessor's address, so as long as it keeps requesting to join,

@@ -31,13 +31,15 @@ impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Nothing | Self::StillReachable => {
-                "loses nothing, because most of its replicas are on other nodes and have every message"
+                "loses nothing, because most of its replicas are on other nodes and have every \
+                 message"
             }
             Self::Unknown => {
                 "may lose messages, because too few of its replicas on other nodes are responding"
             }
             Self::Majority => {
-                "loses its majority: it is unavailable until `roost shard recover`, and messages stored on no other disk are lost"
+                "loses its majority: it is unavailable until `roost shard recover`, and messages \
+                 stored on no other disk are lost"
             }
         })
     }

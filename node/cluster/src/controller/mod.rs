@@ -129,7 +129,8 @@ impl Controller {
     }
 
     fn update_clock_warning(&self) {
-        let warning = "the wall clock differs too much from the majority's, so this node leads no shard; correct its clock";
+        let warning = "the wall clock differs too much from the majority's, so this node leads no shard; \
+             correct its clock";
         let is_skewed = self.is_clock_skewed(&self.all_nodes());
         let warning = is_skewed.then(|| warning.to_owned());
         self.context.health.set_warning("clock", warning);

@@ -436,7 +436,8 @@ impl Admission {
                 port,
                 connections_max,
                 closed,
-                "connection limit reached: closing new connections or evicting those without a session"
+                "connection limit reached: closing new connections or evicting those without a \
+                 session"
             );
         }
     }

@@ -113,7 +113,8 @@ fn check_rollback(opened: SyncCount, last_known: SyncCount) -> Result<(), String
     let is_new_process = opened.store == last_known.store && opened.instance != last_known.instance;
     if is_new_process && opened.syncs <= last_known.syncs {
         return Err(format!(
-            "this is an old copy of this data directory: this process starts at sync {}, but another node has already seen sync {}",
+            "this is an old copy of this data directory: this process starts at sync {}, but \
+             another node has already seen sync {}",
             opened.syncs, last_known.syncs
         ));
     }

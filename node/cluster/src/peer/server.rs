@@ -155,7 +155,8 @@ impl Server {
         let wire = number(VERSION_KEY)?;
         if wire < PEER_WIRE_VERSION_MIN {
             return Err(Status::failed_precondition(format!(
-                "wire version {wire} is too old for this node, which supports {PEER_WIRE_VERSION_MIN} to {PEER_WIRE_VERSION}"
+                "wire version {wire} is too old for this node, which supports \
+                 {PEER_WIRE_VERSION_MIN} to {PEER_WIRE_VERSION}"
             )));
         }
         let [level_min, level] = LEVEL_KEYS;

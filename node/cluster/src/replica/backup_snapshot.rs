@@ -154,7 +154,9 @@ impl Replica {
             return Err(Error::NoReplica);
         }
         let Some(export) = &mut frozen.export else {
-            let reason = "the snapshots were not read within a sixth of storage.purge_deadline_ms; raise that or raft.snapshot_bytes_per_second, or write the backup to a faster repository";
+            let reason = "the snapshots were not read within a sixth of storage.purge_deadline_ms; raise \
+                 that or raft.snapshot_bytes_per_second, or write the backup to a faster \
+                 repository";
             return Err(Error::Internal(reason.to_owned()));
         };
         let chunk = export

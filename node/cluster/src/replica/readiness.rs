@@ -34,7 +34,8 @@ impl Replicas {
         let stalled = sync_started.is_some_and(|started| started.elapsed() > self.timing.sync_max);
         if set_flag(&self.faults.disk_stalled, stalled) && stalled {
             tracing::warn!(
-                "disk sync stalled; pausing heartbeats so that other nodes take over this node's shards"
+                "disk sync stalled; pausing heartbeats so that other nodes take over this node's \
+                 shards"
             );
             metrics::SYNC_STALLS.handle().increment(1);
         }
@@ -83,7 +84,8 @@ impl Replicas {
             return Err("no replica is running on this node".to_owned());
         }
         if *self.faults.is_partitioned.borrow() {
-            let reason = "this node has no contact with a leader or a majority of any of its shards; check that most nodes are running and reachable";
+            let reason = "this node has no contact with a leader or a majority of any of its shards; \
+                 check that most nodes are running and reachable";
             return Err(reason.to_owned());
         }
         let placement = self.context.placement();

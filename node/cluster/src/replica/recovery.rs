@@ -136,7 +136,9 @@ impl Replicas {
         if self.context.health.disk_low() {
             return Err("the disk is nearly full, and a recovery copies the shard".to_owned());
         }
-        tracing::warn!(%shard, replica = %id, "the shard has lost its majority and is recovering from this replica alone; messages may be lost");
+        tracing::warn!(%shard, replica = %id,
+            "the shard has lost its majority and is recovering from this replica alone; messages \
+             may be lost");
         self.close(shard).await;
         let placement = self.context.placement();
         let machine = match shard {
@@ -196,12 +198,14 @@ impl Replicas {
             match status {
                 VoterStatus::Unreachable if !lost.contains(node) && !placement.has_left(*node) => {
                     return Err(format!(
-                        "node {name} is not responding and may come back; if its disk is permanently lost, add --lost {name}"
+                        "node {name} is not responding and may come back; if its disk is \
+                         permanently lost, add --lost {name}"
                     ));
                 }
                 VoterStatus::Unknown => {
                     return Err(format!(
-                        "node {name} is running but does not report its replicas; check its disk and try again"
+                        "node {name} is running but does not report its replicas; check its disk \
+                         and try again"
                     ));
                 }
                 VoterStatus::Running | VoterStatus::Missing | VoterStatus::Unreachable => {}
@@ -234,7 +238,9 @@ impl Replicas {
         let names: BTreeSet<String> = nodes.map(|node| self.node_name(node)).collect();
         let names = Vec::from_iter(names).join(",");
         format!(
-            "the shard has no majority: its replicas on {names} are missing or corrupt. If you can, restore the stores of these nodes. Otherwise, stop these nodes and repeat the command with --lost {names}; they can then rejoin with empty data directories"
+            "the shard has no majority: its replicas on {names} are missing or corrupt. If you \
+             can, restore the stores of these nodes. Otherwise, stop these nodes and repeat the \
+             command with --lost {names}; they can then rejoin with empty data directories"
         )
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Corruption detected by a compaction or flush is not confined to a single replica, and RocksDB
 //! rejects all writes afterward. The next start might not notice it and would later fail the same
-//! way. A `CORRUPTION_KEYWORD` marker is therefore left in the store directory, which prevents the
+//! way. A `DAMAGED` marker is therefore left in the store directory, which prevents the
 //! store from opening. A store that is moved aside retains all of its files, including the marker.
 
 use std::fs::{self, File};

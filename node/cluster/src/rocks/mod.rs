@@ -2,7 +2,7 @@
 //! log (WAL).
 //!
 //! The store directory contains `db/` (RocksDB), `LOCK` (held while the store is open), `SYNCED`
-//! (see [`sync_marker`]), `SYNC_FAILED` after a failed sync, and `CORRUPTION_KEYWORD` after
+//! (see [`sync_marker`]), `SYNC_FAILED` after a failed sync, and `DAMAGED` after
 //! corruption that is not confined to a single replica.
 //!
 //! **Recovery guarantees.** After a crash, the store holds a prefix of all batches that includes
@@ -66,7 +66,8 @@ pub enum OpenError {
     InUse(PathBuf),
     /// An earlier sync failed, and the device still fails its test.
     #[error(
-        "an earlier write to {path} was lost, and the device still fails its test ({detail}); free up space on it or replace it"
+        "an earlier write to {path} was lost, and the device still fails its test ({detail}); \
+         free up space on it or replace it"
     )]
     DeviceFailed {
         /// The data directory.

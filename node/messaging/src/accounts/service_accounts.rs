@@ -42,7 +42,8 @@ impl Accounts {
         }
         let reject = async || {
             self.record_failed_login(origin).await;
-            let reason = "missing or invalid token; send the header `authorization: Bearer TOKEN` with a token from `roost account token`";
+            let reason = "missing or invalid token; send the header `authorization: Bearer TOKEN` with a \
+                 token from `roost account token`";
             Err(client_errors::permanent(Code::Unauthenticated, reason))
         };
         let name = token.rsplit_once('.').map(|(name, _)| name);

@@ -42,7 +42,8 @@ pub enum SetupError {
     },
     /// TLS cannot be set up.
     #[error(
-        "failed to create the HTTP client for {setting}; check that the system's ca-certificates are installed and that HTTPS_PROXY and HTTP_PROXY are valid"
+        "failed to create the HTTP client for {setting}; check that the system's ca-certificates \
+         are installed and that HTTPS_PROXY and HTTP_PROXY are valid"
     )]
     Tls {
         /// The setting that the connections are for.
@@ -139,12 +140,7 @@ pub(crate) fn sign_request(
 /// HMAC-SHA-256 of the timestamp, a dot and the body.
 fn signature(secret: &str, timestamp: u64, body: &str) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
-    hex(hmac::sign(&key, format!("{timestamp}.{body}").as_bytes()).as_ref())
-}
-
-/// Encodes bytes as hex.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hmac::sign(&key, format!("{timestamp}.{body}").as_bytes()).as_ref())
 }
 
 #[cfg(test)]

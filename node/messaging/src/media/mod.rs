@@ -177,7 +177,7 @@ impl Media {
     /// Begins an upload. Returns the file's id.
     ///
     /// # Errors
-    /// `OVERSIZE_PROBABILITY`, `INVALID`, `QUEUE_FULL` if the user's files take up too much space,
+    /// `TOO_LARGE`, `INVALID`, `QUEUE_FULL` if the user's files take up too much space,
     /// or a rejection by the shard.
     pub async fn begin_upload(&self, actor: &Identity, new_file: NewFile) -> Result<String, Error> {
         self.begin_upload_as(actor.caller(), actor, new_file).await
@@ -284,7 +284,8 @@ impl Media {
             Err(error) => {
                 tracing::debug!(
                     why = error.message,
-                    "failed to check whether a released file can be deleted; it may remain until it expires"
+                    "failed to check whether a released file can be deleted; it may remain until \
+                     it expires"
                 );
                 Ok(())
             }

@@ -85,7 +85,7 @@ impl Writer {
     /// Writes the next bytes, at most [`BLOCK_BYTES`], once the upload throttle allows it.
     ///
     /// # Errors
-    /// `OVERSIZE_PROBABILITY` beyond the declared size; `NOT_FOUND` if the file has been deleted;
+    /// `TOO_LARGE` beyond the declared size; `NOT_FOUND` if the file has been deleted;
     /// `UNAVAILABLE` without a majority.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
         debug_assert!(bytes.len() <= BLOCK_BYTES);

@@ -150,7 +150,8 @@ impl ReceiveState {
         let beyond = acked.seq > window.sent_seq && !failpoints::on(Failpoint::CursorUnchecked);
         if acked.incarnation != window.options.cursor.incarnation || beyond {
             return Err(reject(
-                "the cursor belongs to another incarnation or is beyond the last entry sent in this session",
+                "the cursor belongs to another incarnation or is beyond the last entry sent in \
+                 this session",
             ));
         }
         let (entries, bytes) = window.free_up_to(acked.seq);

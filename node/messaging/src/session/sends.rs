@@ -18,9 +18,10 @@ use futures::stream::FuturesUnordered;
 use prost::Message as _;
 use roost_base::metrics;
 use roost_base::types::{ShardId, UserId, validate_message_id};
+use roost_cluster::blobs::BlobId;
 use roost_cluster::router::client_errors;
 use roost_proto::storage::{self, SendItem, outcome};
-use roost_proto::v1::{Code, Error, Kind, Reference, Send, SendResponse, Status};
+use roost_proto::v1::{Code, Error, File, Kind, Reference, Send, SendResponse, Stanza, Status};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
@@ -341,15 +342,18 @@ impl Sends {
         } else {
             Code::Unspecified
         };
+        let kind = send.kind();
+        let body = if rejection == Code::Unspecified {
+            send.body
+        } else {
+            bytes::Bytes::new()
+        };
         SendItem {
             producer_id: send.producer_id,
             position: send.position,
             kind: send.kind,
-            body: if rejection == Code::Unspecified {
-                send.body
-            } else {
-                bytes::Bytes::new()
-            },
+            file_id: file_id(kind, &body).unwrap_or_default(),
+            body,
             sent_at_ms: send.sent_at_ms,
             ttl_ms: if send.ttl_ms == 0 {
                 queue.ttl_max_ms
@@ -454,6 +458,16 @@ fn record_metrics(response: &SendResponse, received_at: Instant) {
             .of(error.code().as_str_name())
             .increment(1),
     }
+}
+
+/// Returns the id of the file that a message refers to, if it is well-formed.
+fn file_id(kind: Kind, body: &bytes::Bytes) -> Option<String> {
+    let file = match kind {
+        Kind::File => File::decode(body.clone()).ok()?,
+        Kind::Stanza => Stanza::decode(body.clone()).ok()?.file?,
+        Kind::Unspecified | Kind::Text | Kind::Data | Kind::Notice => return None,
+    };
+    BlobId::parse(&file.id).map(|_| file.id)
 }
 
 #[cfg(test)]

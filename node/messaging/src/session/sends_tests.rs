@@ -476,3 +476,30 @@ async fn disconnected_client_is_still_charged() {
         "{last:?}"
     );
 }
+
+#[test]
+fn file_id_is_extracted_from_files_and_stanzas() {
+    use prost::Message as _;
+    use roost_proto::v1::{File, Kind, Stanza};
+
+    let file = |id: &str| File {
+        id: id.to_owned(),
+        ..File::default()
+    };
+    let extract = |kind, body: Vec<u8>| super::file_id(kind, &body.into());
+    let id = "ab".repeat(16);
+    let stanza = Stanza {
+        file: Some(file(&id)),
+        ..Stanza::default()
+    };
+    assert_eq!(
+        extract(Kind::File, file(&id).encode_to_vec()),
+        Some(id.clone())
+    );
+    assert_eq!(
+        extract(Kind::Stanza, stanza.encode_to_vec()),
+        Some(id.clone())
+    );
+    assert_eq!(extract(Kind::Data, file(&id).encode_to_vec()), None);
+    assert_eq!(extract(Kind::File, file("../a").encode_to_vec()), None);
+}

@@ -15,7 +15,6 @@ use roost_cluster::router::Router;
 use roost_proto::storage::{SendPin, job};
 use roost_state::shard::expires_ms;
 
-use crate::jobs::http_client::hex;
 use crate::jobs::{AttemptOutcome, JobHandler};
 
 /// Delay after the first failed attempt. It doubles with each failure, so a PIN gets at most 7
@@ -57,7 +56,7 @@ impl SmsHandler {
         let sms = SmsMessage {
             to: user.clone(),
             body: format!("{pin} is your PIN for {name}. Do not share it."),
-            id: hex(id.as_bytes()),
+            id: hex::encode(id.as_bytes()),
         };
         provider.send(&sms, (context.wall_clock)()).await
     }

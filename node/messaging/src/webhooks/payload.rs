@@ -91,11 +91,7 @@ impl Batch {
 
 /// Returns the id under which a webhook receives a message: 32 hex digits.
 fn public_id(envelope: &Envelope) -> String {
-    hex(&message_id(envelope))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(message_id(envelope))
 }
 
 /// Returns the user or group that identifies a message's chat.
@@ -141,7 +137,7 @@ fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
             app_ids::address(&reference.author),
             reference.message_ref.unwrap_or_default().seq,
         );
-        let id = Some(hex(&envelope.relates_to_id)).filter(|id| !id.is_empty());
+        let id = Some(hex::encode(&envelope.relates_to_id)).filter(|id| !id.is_empty());
         message["relates_to"] = json!({"id": id, "from": from, "seq": seq});
     }
     if kind == "data" {

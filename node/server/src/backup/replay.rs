@@ -81,22 +81,27 @@ impl Verdict {
                 "skipped: already in the backup, a duplicate, or not a completed account change"
             }
             Self::TokenRevoked => {
-                "PARTLY replayed: the log has no tokens, so grant it again; an older token of this name is revoked"
+                "PARTLY replayed: the log has no tokens, so grant it again; an older token of \
+                 this name is revoked"
             }
             Self::WebhookRemoved => {
-                "PARTLY replayed: the log has no URLs, so set the webhook again; it is disabled until then"
+                "PARTLY replayed: the log has no URLs, so set the webhook again; it is disabled \
+                 until then"
             }
             Self::DeviceLost => "NOT replayed: the log has no keys, so add the device again",
             Self::NoAccount => "NOT replayed: the restored cluster has no such account",
             Self::NoDevice => {
-                "NOT replayed: the account has no device with this name; it may have had a different name"
+                "NOT replayed: the account has no device with this name; it may have had a \
+                 different name"
             }
             Self::Rejected => "NOT replayed: the restored account rejected the change",
             Self::UnknownOutcome => {
-                "NOT replayed: the log does not record whether it succeeded; run the command again if you still need it"
+                "NOT replayed: the log does not record whether it succeeded; run the command \
+                 again if you still need it"
             }
             Self::OtherCluster => {
-                "NOT replayed: it comes from a different cluster than the backup and is not known to be newer"
+                "NOT replayed: it comes from a different cluster than the backup and is not \
+                 known to be newer"
             }
         }
     }
@@ -293,12 +298,14 @@ fn parse(text: &str) -> Result<AuditRecord> {
     );
     ensure!(
         line.name.is_empty() || !takes_no_name,
-        "this command applies to the whole account and takes no `name`; for one device, use remove-device"
+        "this command applies to the whole account and takes no `name`; for one device, use \
+         remove-device"
     );
     if replay_command(&line, "", &ClusterSecret::default()).is_some() {
         ensure!(
             line.account.starts_with('#') || UserId::is_valid(&line.account),
-            "`account` is neither a phone number like +4915112345678 nor the name of a service account"
+            "`account` is neither a phone number like +4915112345678 nor the name of a service \
+             account"
         );
     }
     if matches!(line.command, Action::RemoveDevice | Action::RevokeToken) {

@@ -36,7 +36,8 @@ const MANIFEST: &str = "contents";
 const UNFINISHED: &str = "unfinished";
 const CONFIG: &str = "config";
 
-const NOT_A_REPOSITORY: &str = "is not a backup repository. Check the name and that its disk is mounted; `roost backup init` creates a new one";
+const NOT_A_REPOSITORY: &str = "is not a backup repository. Check the name and that its disk is mounted; `roost backup \
+     init` creates a new one";
 
 /// A directory or S3 bucket path that stores backups, together with their encryption key.
 pub struct Repository {

@@ -116,7 +116,8 @@ impl Writer<'_> {
         let (last, mismatch) = match latest_manifest(repository, previous, cluster_id).await? {
             Some(last) => (
                 last,
-                "this repository contains backups of an unrelated cluster; restore one of them, or create another repository",
+                "this repository contains backups of an unrelated cluster; restore one of them, \
+                 or create another repository",
             ),
             None => (
                 initial_manifest(secret_file)?,

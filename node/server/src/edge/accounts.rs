@@ -332,7 +332,8 @@ fn parse_credential(metadata: &MetadataMap) -> Result<Credential, Status> {
     let header = header.and_then(|value| value.to_str().ok());
     header.and_then(Credential::from_header).ok_or_else(|| {
         let reason =
-            "this call requires the metadata `authorization: Basic BASE64`, where BASE64 encodes USER/DEVICE:KEY";
+            "this call requires the metadata `authorization: Basic BASE64`, where BASE64 encodes \
+             USER/DEVICE:KEY";
         to_status(&client_errors::permanent(Code::Unauthenticated, reason))
     })
 }

@@ -28,7 +28,7 @@ use serde_json::{Map, Value, json};
 use super::http_request;
 use super::http_request::HttpError;
 
-/// Maximum size of an HTTP API request body. Larger requests fail with `OVERSIZE_PROBABILITY`.
+/// Maximum size of an HTTP API request body. Larger requests fail with `TOO_LARGE`.
 const API_REQUEST_BYTES_MAX: usize = 2 << 20;
 
 const OPENAPI_SPEC: &str = include_str!("../../../../proto/openapi.json");

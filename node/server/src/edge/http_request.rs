@@ -42,7 +42,8 @@ pub(super) async fn authenticate<'g>(
     let credential = headers.get(header::AUTHORIZATION);
     let credential = credential.and_then(|value| Credential::from_header(value.to_str().ok()?));
     let credential = credential.ok_or_else(|| {
-        let reason = "this request requires the header `authorization: Basic BASE64`, where BASE64 encodes USER/DEVICE:KEY";
+        let reason = "this request requires the header `authorization: Basic BASE64`, where BASE64 \
+             encodes USER/DEVICE:KEY";
         HttpError(client_errors::permanent(Code::Unauthenticated, reason))
     })?;
     connection.record_request();

@@ -187,7 +187,7 @@ async fn create(
         parse_metadata(&headers).ok_or_else(|| invalid("invalid Upload-Metadata header"))?;
     let field = |name| upload_metadata.get(name).cloned().unwrap_or_default();
     let digest =
-        decode_hex(&field("sha256")).ok_or_else(|| invalid("sha256 is not valid hexadecimal"))?;
+        hex::decode(field("sha256")).map_err(|_| invalid("sha256 is not valid hexadecimal"))?;
     let new = NewFile {
         size,
         media_type: field("filetype"),
@@ -351,8 +351,7 @@ async fn file_response(
         )));
     }
     let size = file.row.size;
-    let digits = file.row.digest.iter().map(|byte| format!("{byte:02x}"));
-    let etag = format!("\"{}\"", digits.collect::<String>());
+    let etag = format!("\"{}\"", hex::encode(&file.row.digest));
     let header_value = |name| {
         headers
             .get(name)
@@ -482,13 +481,6 @@ fn parse_metadata(headers: &HeaderMap) -> Option<BTreeMap<String, String>> {
         let value = String::from_utf8(STANDARD.decode(value).ok()?).ok()?;
         Some((name.to_owned(), value))
     });
-    pairs.collect()
-}
-
-/// Decodes a hexadecimal string.
-fn decode_hex(digits: &str) -> Option<Vec<u8>> {
-    let pairs = digits.as_bytes().chunks(2);
-    let pairs = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
     pairs.collect()
 }
 

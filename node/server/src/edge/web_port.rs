@@ -45,9 +45,9 @@ use super::http_request::HttpError;
 use super::{http_api, http_request, media, public_url, websocket};
 
 /// The base content security policy: pages may load only what this node serves.
-const BASE_CSP: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; \
-                              style-src 'self' 'unsafe-inline'; script-src 'self'; frame-ancestors 'none'; \
-                              form-action 'self'; connect-src 'self'";
+const BASE_CSP: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; style-src 'self' \
+     'unsafe-inline'; script-src 'self'; frame-ancestors 'none'; form-action 'self'; connect-src \
+     'self'";
 
 /// Path of the WebSocket for native sessions.
 const SESSION_PATH: &str = "/session";
@@ -296,7 +296,8 @@ async fn set_cache_control(mut request: Request, next: middleware::Next) -> Resp
 }
 
 async fn web_app_missing() -> (StatusCode, &'static str) {
-    let message = "This node does not serve the web app: build it with `cargo xtask web` and put it next to the binary as `web`, or set web.static_dir.\n";
+    let message = "This node does not serve the web app: build it with `cargo xtask web` and put it next \
+         to the binary as `web`, or set web.static_dir.\n";
     (StatusCode::NOT_FOUND, message)
 }
 
@@ -361,8 +362,9 @@ const ALLOW_ANY_ORIGIN: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGI
 async fn host_meta(State(web): State<WebState>, headers: HeaderMap) -> impl IntoResponse {
     let address = public_url::websocket_url(&web.services.context.config, &headers, XMPP_PATH);
     let text = format!(
-        "<?xml version='1.0' encoding='utf-8'?>\n<XRD xmlns='http://docs.oasis-open.org/ns/xri/xrd-1.0'>\
-         <Link rel='{RELATION}' href='{address}'/></XRD>\n"
+        "<?xml version='1.0' encoding='utf-8'?>\n<XRD \
+         xmlns='http://docs.oasis-open.org/ns/xri/xrd-1.0'><Link rel='{RELATION}' \
+         href='{address}'/></XRD>\n"
     );
     (
         [

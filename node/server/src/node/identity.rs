@@ -116,7 +116,8 @@ pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<IdentityFile>> {
         Ok(identity_file) => Ok(Some(identity_file)),
         // Not returned as a storage error, because the store itself may be intact.
         Err(error) => bail!(
-            "the identity file {} is unusable ({error}); if the store next to it is intact, remove the file and it will be recreated",
+            "the identity file {} is unusable ({error}); if the store next to it is intact, \
+             remove the file and it will be recreated",
             path.display()
         ),
     }

@@ -62,7 +62,8 @@ async fn reload(
 fn redact_parse_error(error: config::Error) -> anyhow::Error {
     match error {
         config::Error::File { path, .. } => anyhow::anyhow!(
-            "{} has a syntax error, an unknown key or a wrong type; `roost doctor --config FILE` shows where",
+            "{} has a syntax error, an unknown key or a wrong type; `roost doctor --config FILE` \
+             shows where",
             path.display()
         ),
         error => error.into(),

@@ -100,7 +100,8 @@ pub async fn restore(
     result.with_context(|| {
         let directory = config.data_dir.display();
         format!(
-            "the restore into {directory} is incomplete; fix the cause, empty the directory and restore again"
+            "the restore into {directory} is incomplete; fix the cause, empty the directory and \
+             restore again"
         )
     })
 }

@@ -69,7 +69,8 @@ pub(super) fn listen(
 fn force_exit(after: Duration) {
     tracing::error!(
         after_s = after.as_secs(),
-        "shutdown timed out, most likely waiting for the disk; exiting now. All acknowledged data is synced. Check the disk before the next start"
+        "shutdown timed out, most likely waiting for the disk; exiting now. All acknowledged \
+         data is synced. Check the disk before the next start"
     );
     roost_base::stderr::flush();
     std::process::exit(EXIT_CODE);

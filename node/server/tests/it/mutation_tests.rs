@@ -29,7 +29,7 @@ fn expected_violation(failpoint: Failpoint) -> &'static str {
         Failpoint::NoOrder => "OutOfOrder",
         Failpoint::CursorUnchecked => "Lost",
         Failpoint::OutboxTrimmed => "ReceiptMissing",
-        Failpoint::RowsRepeated => "Mistreated",
+        Failpoint::RowsRepeated => "InvariantViolated",
         Failpoint::AnyClock => "ReceiptWithoutCause",
     }
 }
@@ -37,10 +37,7 @@ fn expected_violation(failpoint: Failpoint) -> &'static str {
 /// For each failpoint, tries seeds until one causes the expected violation, then checks that the
 /// same seed passes without the failpoint.
 #[test]
-#[cfg_attr(
-    not(feature = "failpoints"),
-    ignore = "only a build with --features failpoints can break a promise"
-)]
+#[cfg_attr(not(feature = "failpoints"), ignore = "requires --features failpoints")]
 fn every_failpoint_is_detected() {
     let mut undetected = Vec::new();
     for &failpoint in selected_failpoints().iter() {
@@ -56,7 +53,8 @@ fn every_failpoint_is_detected() {
             runs += 1;
             match result {
                 Ok(result) => {
-                    other_violations.extend(result.found.iter().map(|found| found.kind.clone()));
+                    other_violations
+                        .extend(result.findings.iter().map(|finding| finding.kind.clone()));
                     detected = detected.take().or_else(|| first_violation(&result, kind));
                 }
                 Err(error) => other_violations.push(error),
@@ -76,9 +74,9 @@ fn every_failpoint_is_detected() {
                 let baseline = subprocess::run_one(plan_for(failpoint, seed), None)
                     .expect("the run completes");
                 assert!(
-                    baseline.found.is_empty(),
+                    baseline.findings.is_empty(),
                     "{name}: without the failpoint, seed {seed} finds {:?}",
-                    baseline.found
+                    baseline.findings
                 );
             }
             None => {
@@ -115,22 +113,22 @@ fn first_seed_to_try(failpoint: Failpoint) -> u64 {
 /// Returns the default plan for a seed. Some guarantees matter only under a specific sequence of
 /// faults, so their plans are biased toward it.
 fn plan_for(failpoint: Failpoint, seed: u64) -> Plan {
-    let slant = match failpoint {
-        Failpoint::StaleReads => FaultBias::Lonely,
-        Failpoint::VoteNotSaved => FaultBias::Torn,
-        Failpoint::IdReused => FaultBias::Emptied,
+    let fault_bias = match failpoint {
+        Failpoint::StaleReads => FaultBias::IsolatedNode,
+        Failpoint::VoteNotSaved => FaultBias::RestartBetweenLeaders,
+        Failpoint::IdReused => FaultBias::DiskLoss,
         _ => FaultBias::None,
     };
     Plan {
-        limit_s: CLIENT_TIMEOUT_S,
-        slant,
+        timeout_s: CLIENT_TIMEOUT_S,
+        fault_bias,
         ..plan(seed)
     }
 }
 
 /// Returns the seed and the first violation of this kind.
 fn first_violation(result: &RunResult, kind: &str) -> Option<(u64, String)> {
-    let mut found = result.found.iter();
-    let found = found.find(|found| found.kind == kind)?;
-    Some((result.seed, found.what.clone()))
+    let mut findings = result.findings.iter();
+    let finding = findings.find(|finding| finding.kind == kind)?;
+    Some((result.seed, finding.description.clone()))
 }

@@ -167,6 +167,7 @@ impl Generator<'_> {
             member: 0,
             urgent: self.rarely(),
             relates_to: self.rarely().then(|| Box::new(self.reference(from))),
+            file_id: self.rarely_with(Self::name),
             is_redacted: false,
             relates_to_id: bytes::Bytes::new(),
         }

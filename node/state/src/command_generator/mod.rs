@@ -229,9 +229,9 @@ impl Generator<'_> {
         let batch = next_batch(&mut std::slice::from_ref(command), 1);
         let mut txn = Txn::new(&self.state, HOME);
         let applied = machine().apply(&mut txn, &batch.unwrap_or_default());
-        applied.expect("the store is whole");
+        applied.expect("the store is not corrupt");
         let result = self.state.write(Writes(txn.into_ops()));
-        result.expect("the store is whole");
+        result.expect("the store is not corrupt");
     }
 
     /// Returns the next input byte, or 0 once the input is exhausted.
@@ -286,7 +286,7 @@ impl Generator<'_> {
     fn individual(&mut self) -> String {
         let name = self.choose(&USERS[..USER_COUNT]);
         let row = Reader::new(&self.state, HOME).user(name);
-        self.row = row.expect("the store is whole").unwrap_or_default();
+        self.row = row.expect("the store is not corrupt").unwrap_or_default();
         name.to_owned()
     }
 
@@ -398,7 +398,7 @@ impl Generator<'_> {
     fn jobs(&mut self) -> Vec<JobId> {
         let until_ms = self.now_ms + self.choose(&[0, 0, DAY_MS, 30 * DAY_MS]);
         let jobs = Reader::new(&self.state, HOME).due_jobs(until_ms, None, 32);
-        let jobs = jobs.expect("the store is whole").into_iter();
+        let jobs = jobs.expect("the store is not corrupt").into_iter();
         jobs.map(|(id, _)| id).collect()
     }
 }

@@ -40,6 +40,7 @@ impl Generator<'_> {
             position,
             kind: 1 + i32::from(self.byte() % 5),
             body: self.body(),
+            file_id: self.rarely_with(Self::name),
             sent_at_ms: self.mostly(now),
             ttl_ms: self.choose(&[HOUR_MS, DAY_MS, 30 * DAY_MS]),
             rejection: self.rarely_with(|_| Code::TooLarge.into()),

@@ -28,8 +28,8 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64)
     if !lagging.is_empty() {
         let (level, names) = (raise.level, lagging.join(", "));
         let reason = format!(
-            "not all nodes understand feature level {level}: upgrade {names}, or remove a node that never returns with `roost node \
-             remove --lost`"
+            "not all nodes support feature level {level}: upgrade {names}, or remove a \
+             permanently lost node with `roost node remove --lost`"
         );
         return rejected(Code::Forbidden, &reason);
     }
@@ -124,7 +124,7 @@ mod tests {
         // An existing member, then a new node.
         for number in [3, 4] {
             let rejection = apply(&mut cluster, update_node(number, 1), NOON_MS).expect("too old");
-            assert!(rejection.contains("run the newer program"), "{rejection}");
+            assert!(rejection.contains("run the newer version"), "{rejection}");
         }
     }
 

@@ -132,7 +132,7 @@ pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> O
         Some(Kind::Bootstrap(command)) => bootstrap(cluster, command),
         // Otherwise an early join would preempt the bootstrap plan.
         _ if cluster.epoch == 0 => {
-            rejected(Code::Unavailable, "the cluster's plan is not recorded yet")
+            rejected(Code::Unavailable, "the cluster is not bootstrapped yet")
         }
         Some(Kind::JoinNode(command)) => nodes::join(cluster, command),
         Some(Kind::UpdateNode(command)) => nodes::update(cluster, command),
@@ -148,7 +148,7 @@ pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> O
         Some(Kind::RecordBackup(command)) => record_backup(cluster, command.backup_ms),
         Some(Kind::RotateAdminToken(command)) => rotate_admin_token(cluster, command),
         Some(Kind::CheckConsistency(_)) => done(false),
-        _ => rejected(Code::Internal, "a command for a user shard"),
+        _ => rejected(Code::Internal, "user shard command sent to the meta shard"),
     }
 }
 
@@ -163,7 +163,7 @@ fn record_backup(cluster: &mut ClusterState, backup_ms: u64) -> Outcome {
 /// Rotates the admin token. If another rotation won the race, the old token is already revoked.
 fn rotate_admin_token(cluster: &mut ClusterState, change: &RotateAdminToken) -> Outcome {
     let Ok(token) = AdminToken::parse(&change.token) else {
-        return rejected(Code::Invalid, "the command has no valid token");
+        return rejected(Code::Invalid, "missing or invalid token");
     };
     if cluster.admin_token_hash == change.old_hash && cluster.admin_token != change.token {
         set_admin_token(cluster, &token);
@@ -180,7 +180,7 @@ fn set_admin_token(cluster: &mut ClusterState, token: &AdminToken) {
 /// Stores the first plan. Later plans are ignored, or rejected if they are for a different cluster.
 fn bootstrap(cluster: &mut ClusterState, command: &Bootstrap) -> Outcome {
     let Some(plan) = &command.plan else {
-        return rejected(Code::Invalid, "the command has no plan");
+        return rejected(Code::Invalid, "missing bootstrap plan");
     };
     if cluster.epoch == 0 {
         *cluster = ClusterState {
@@ -192,6 +192,9 @@ fn bootstrap(cluster: &mut ClusterState, command: &Bootstrap) -> Outcome {
     if cluster.cluster_id == plan.cluster_id {
         done(false)
     } else {
-        rejected(Code::AlreadyExists, "another cluster was founded here")
+        rejected(
+            Code::AlreadyExists,
+            "already bootstrapped as a different cluster",
+        )
     }
 }

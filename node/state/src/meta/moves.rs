@@ -63,21 +63,21 @@ fn update_existing(cluster: &mut ClusterState, index: usize, start: &StartMove) 
             cluster.epoch += 1;
             move_outcome(to)
         }
-        _ => rejected(Code::Unavailable, "the shard has another move under way"),
+        _ => rejected(Code::Unavailable, "the shard has another move in progress"),
     }
 }
 
 fn validate(cluster: &mut ClusterState, start: &StartMove) -> Result<(), (Code, &'static str)> {
     let Some(target) = member_mut(cluster, &start.node) else {
-        return Err((Code::NotFound, "no node of this cluster has this id"));
+        return Err((Code::NotFound, "unknown node id"));
     };
     let state = target.state();
     if state == NodeState::Lost {
-        return Err((Code::Forbidden, "the node's disk counts as lost"));
+        return Err((Code::Forbidden, "the node's disk is marked as lost"));
     }
     let replicas_max = cluster.replication_factor as usize;
     let Some(replicas) = replicas_mut(cluster, start.shard) else {
-        return Err((Code::NotFound, "the cluster has no such shard"));
+        return Err((Code::NotFound, "no such shard"));
     };
     let old = replicas
         .iter()
@@ -90,14 +90,14 @@ fn validate(cluster: &mut ClusterState, start: &StartMove) -> Result<(), (Code, 
         return Ok(());
     }
     if old.is_none() && replicas.len() >= replicas_max {
-        return Err((Code::AlreadyExists, "the shard has all its copies"));
+        return Err((Code::AlreadyExists, "the shard is already fully replicated"));
     }
     if replicas.iter().any(|existing| existing.node == start.node) {
         return Err((Code::AlreadyExists, "the node has a replica of the shard"));
     }
     match state {
         NodeState::Serving => Ok(()),
-        _ => Err((Code::Forbidden, "the node gets no new replicas")),
+        _ => Err((Code::Forbidden, "the node does not accept new replicas")),
     }
 }
 
@@ -152,7 +152,7 @@ pub(super) fn prefer_leader(cluster: &mut ClusterState, prefer: &PreferLeader) -
             cluster.epoch += 1;
             done(false)
         }
-        None => rejected(Code::NotFound, "the shard has no such replica that votes"),
+        None => rejected(Code::NotFound, "the shard has no such voting replica"),
     }
 }
 
@@ -161,7 +161,7 @@ pub(super) fn prefer_leader(cluster: &mut ClusterState, prefer: &PreferLeader) -
 pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms: u64) -> Outcome {
     let mut shards = cluster.placement.iter();
     let Some(before) = shards.find(|existing| existing.shard == recover.shard) else {
-        return rejected(Code::NotFound, "the cluster has no such shard");
+        return rejected(Code::NotFound, "no such shard");
     };
     let current = before.replicas.iter().map(|existing| existing.replica);
     let moves = cluster.moves.iter();
@@ -183,7 +183,10 @@ pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms
     let mut reported = recover.replicas.iter();
     if recover.replicas.is_empty() || !reported.all(|new| member_mut(cluster, &new.node).is_some())
     {
-        return rejected(Code::Unavailable, "a node of the shard is not known yet");
+        return rejected(
+            Code::Unavailable,
+            "one of the shard's nodes is not known yet",
+        );
     }
     if let Some(successor) = successor {
         let node = member_mut(cluster, &successor.node).and_then(|member| member.record.clone());

@@ -12,20 +12,20 @@ use super::queries::{is_lost, member_mut, shard_losing_majority};
 use crate::shard::{done, rejected};
 
 /// Error message for any command that would reuse a lost disk.
-const DISK_LOST: &str = "this node's disk counts as lost, and is never used again";
+const DISK_LOST: &str = "this node's disk is marked as lost and cannot be reused";
 
 /// Adds a node. If the node has already joined, only updates its record.
 pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
     let Some(node) = &join.node else {
-        return rejected(Code::Invalid, "the command has no node");
+        return rejected(Code::Invalid, "missing node record");
     };
     if NodeId::parse(&node.id).is_err() {
-        return rejected(Code::Invalid, "the node has no valid id");
+        return rejected(Code::Invalid, "invalid node id");
     }
     if cluster.retired.contains(&node.id) {
         return rejected(
             Code::Forbidden,
-            "this node has left the cluster, and its id is never admitted again",
+            "this node has left the cluster, and its id cannot be reused",
         );
     }
     if is_lost(cluster, &node.id) {
@@ -62,7 +62,7 @@ fn find_conflict(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static s
     let is_taken = others
         .iter()
         .any(|other| other.peer_address == node.peer_address);
-    is_taken.then_some("another node of the cluster has this peer address")
+    is_taken.then_some("peer address is already in use by another node")
 }
 
 /// Stores a node's self-reported record. A node that is missing because the meta shard was
@@ -95,7 +95,7 @@ fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
 pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outcome {
     let state = set.state();
     if state == NodeState::Unspecified {
-        return rejected(Code::Invalid, "the command has no standing");
+        return rejected(Code::Invalid, "missing node state");
     }
     let Some(before) = member_mut(cluster, &set.node).map(|existing| existing.state()) else {
         return unknown_node();
@@ -111,8 +111,9 @@ pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outco
         && let Some(shard) = shard_losing_majority(cluster, &set.node)
     {
         let reason = format!(
-            "without this disk, shard {shard} would have no majority of its replicas, and serve nobody. Bring back this disk or \
-             the others that are missing. If they are lost for good, see `roost shard recover --help`"
+            "without this disk, shard {shard} would have no majority of its replicas and become \
+             unavailable. Bring back this disk or the other missing ones. If they are permanently \
+             lost, see `roost shard recover --help`"
         );
         return rejected(Code::Forbidden, &reason);
     }
@@ -132,14 +133,14 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
     match member_mut(cluster, id).map(|existing| existing.state()) {
         None => return unknown_node(),
         Some(NodeState::Leaving | NodeState::Lost) => {}
-        Some(_) => return rejected(Code::Forbidden, "the node stays in the cluster"),
+        Some(_) => return rejected(Code::Forbidden, "the node is neither leaving nor lost"),
     }
     let mut replicas = cluster.placement.iter().flat_map(|shard| &shard.replicas);
     if replicas.any(|replica| replica.node == *id) {
         return rejected(Code::Unavailable, "the node still holds replicas");
     }
     if cluster.moves.iter().any(|existing| existing.node == *id) {
-        return rejected(Code::Unavailable, "a replica still moves to the node");
+        return rejected(Code::Unavailable, "a replica is still moving to the node");
     }
     cluster
         .nodes
@@ -150,5 +151,5 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
 }
 
 fn unknown_node() -> Outcome {
-    rejected(Code::NotFound, "no node of this cluster has this id")
+    rejected(Code::NotFound, "unknown node id")
 }

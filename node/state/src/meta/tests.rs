@@ -190,7 +190,7 @@ fn join_is_idempotent_and_requires_unique_name_and_address() {
     assert_eq!(
         meta.apply_unchanged(join_as(&NodeRecord::default())),
         Some(Code::Invalid),
-        "it has no id"
+        "missing id"
     );
     // A new node may reuse the address of a lost one.
     meta.apply_changed(set_state(2, NodeState::Lost));
@@ -392,7 +392,7 @@ fn moves_replica_to_another_node() {
     let cluster = meta.apply_changed(start(from, 4));
     assert_eq!((cluster.moves[0].from, cluster.moves[0].to), (from, new));
     assert_eq!(cluster.placement, before.placement);
-    assert_eq!(meta.apply_unchanged(start(from, 4)), None, "the same move");
+    assert_eq!(meta.apply_unchanged(start(from, 4)), None, "duplicate move");
     let other = replica_on(&before, 3).unwrap();
     assert_eq!(
         meta.apply_unchanged(start(other, 3)),
@@ -423,7 +423,7 @@ fn rejects_invalid_moves() {
     assert_eq!(
         meta.apply_unchanged(start(0, 4)),
         Some(Code::AlreadyExists),
-        "a fourth copy"
+        "fourth replica"
     );
     meta.apply_changed(set_state(4, NodeState::Drained));
     assert_eq!(meta.apply_unchanged(start(from, 4)), Some(Code::Forbidden));
@@ -469,12 +469,12 @@ fn incoming_replica_replaces_failed_non_voter() {
     assert_eq!(
         meta.apply_unchanged(start(second, 3)),
         None,
-        "the same order"
+        "duplicate command"
     );
     assert_eq!(
         meta.apply_unchanged(finish(0, third, false)),
         None,
-        "an old report"
+        "stale report"
     );
     let cluster = meta.apply_changed(finish(second, third, false));
     assert_eq!(
@@ -536,7 +536,7 @@ fn preferred_leader_is_listed_first() {
     assert_eq!(
         meta.apply_unchanged(prefer(second)),
         Some(Code::NotFound),
-        "no vote"
+        "non-voter"
     );
 }
 
@@ -582,7 +582,7 @@ proptest! {
             }
             let current = meta.state();
             prop_assert!(current.epoch >= before.epoch && current.next_replica >= before.next_replica);
-            prop_assert!(current.moves.len() <= 1, "all moves are of one shard");
+            prop_assert!(current.moves.len() <= 1, "all moves are for the same shard");
             let is_lost = |id: &String| queries::is_lost(&current, id);
             for node in before.nodes.iter().filter_map(|member| member.record.as_ref()) {
                 let was_lost = queries::is_lost(&before, &node.id);

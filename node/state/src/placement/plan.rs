@@ -19,10 +19,10 @@ pub enum PlanError {
     #[error("cluster.replication_factor is 0: it must be at least 1")]
     ReplicationFactor,
     /// The node list is empty or contains duplicates.
-    #[error("a cluster is created from one or more nodes, each named once")]
+    #[error("a cluster requires at least one node, and each node must be listed only once")]
     Nodes,
     /// A node record has no valid id.
-    #[error("a founding node gave no valid node id")]
+    #[error("a bootstrap node reported an invalid node id")]
     NodeId,
 }
 

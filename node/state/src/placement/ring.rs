@@ -72,7 +72,7 @@ impl RingHash for ExplicitHash {
     }
 
     fn hash_vnode<K: Hash>(&self, node_key: &K, vnode_seq: usize) -> u64 {
-        let number = u32::try_from(vnode_seq).expect("a node has few virtual nodes");
+        let number = u32::try_from(vnode_seq).expect("the virtual node number fits in u32");
         let mut bytes = BufferedHasher::default();
         node_key.hash(&mut bytes);
         bytes.write(&number.to_le_bytes());

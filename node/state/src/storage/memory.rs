@@ -158,7 +158,7 @@ impl Store for MemoryStore {
             self.shared.unblocked.wait(&mut disk);
         }
         if disk.crashed || disk.syncs_fail {
-            return Err(io_error("syncing", "the test's disk fails"));
+            return Err(io_error("syncing", "injected disk failure"));
         }
         disk.syncs += 1;
         if disk.syncs_skipped {
@@ -179,8 +179,7 @@ impl Store for MemoryStore {
 
     /// Does nothing, because deleted rows are removed immediately.
     fn purge(&self) -> Result<PurgeStats, Error> {
-        self.lock_if_alive("reclaiming")
-            .map(|_| PurgeStats::default())
+        self.lock_if_alive("purging").map(|_| PurgeStats::default())
     }
 
     /// Returns zeros, because this store has no limits.
@@ -225,7 +224,8 @@ impl View {
                     let is_set_once = *column == Column::State && is_write_once(key);
                     assert!(
                         !is_set_once || before.is_none(),
-                        "an entry, receipt or outbox row is set twice: RocksDB would delete only its last value"
+                        "an entry, receipt or outbox row was written twice: RocksDB would delete \
+                         only its last value"
                     );
                 }
                 Op::Delete(column, key) => {

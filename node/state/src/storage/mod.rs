@@ -71,7 +71,7 @@ pub enum Error {
     /// The disk or the storage engine failed. The process must exit, because it is unknown which
     /// writes reached the disk.
     #[error(
-        "the store failed at {action}: {message}; check the disk and its mount, then start the node again"
+        "store error while {action}: {message}; check the disk and its mount, then restart the node"
     )]
     Io {
         /// The operation that failed.
@@ -81,7 +81,7 @@ pub enum Error {
     },
     /// A value does not match its checksum. Such a row is never returned and never
     /// garbage-collected.
-    #[error("damaged {what}: {detail}; the replica stops and has to be renewed")]
+    #[error("corrupt {what}: {detail}; the replica stops and must be replaced")]
     Corrupt {
         /// The kind of row, never its content.
         what: &'static str,
@@ -90,7 +90,8 @@ pub enum Error {
     },
     /// The row was written by a newer version of Roost.
     #[error(
-        "{what} has format version {version}, and this node knows up to {known}; run a newer roost"
+        "{what} has format version {version}, but this node supports only up to {known}; run a \
+         newer roost version"
     )]
     UnknownFormat {
         /// The kind of row.

@@ -24,7 +24,7 @@ pub fn encode(key: &[u8], message: &impl Message) -> Bytes {
     write(key, message.encoded_len(), |value| {
         message
             .encode(value)
-            .expect("a growing buffer has room for every message");
+            .expect("a growable buffer fits any message");
     })
 }
 
@@ -72,11 +72,14 @@ pub fn encode_raw(key: &[u8], payload: &[u8]) -> Bytes {
 pub fn decode_raw(row_kind: &'static str, key: &[u8], value: Bytes) -> Result<Bytes, Error> {
     let payload_end = value.len().checked_sub(CHECKSUM_BYTES);
     let Some(payload_end) = payload_end.filter(|&end| end >= VERSION_BYTES) else {
-        return Err(corrupt(row_kind, "too short for its checksum".to_owned()));
+        return Err(corrupt(
+            row_kind,
+            "value is too short to hold a checksum".to_owned(),
+        ));
     };
     let (checked, stored) = value.split_at(payload_end);
     if stored != checksum(key, checked) && !failpoints::on(Failpoint::RowUnchecked) {
-        return Err(corrupt(row_kind, "its checksum is wrong".to_owned()));
+        return Err(corrupt(row_kind, "checksum mismatch".to_owned()));
     }
     match value[0] {
         VERSION => Ok(value.slice(VERSION_BYTES..payload_end)),

@@ -96,7 +96,7 @@ impl Shard {
     pub fn send(&mut self, send: Send) -> Vec<SendResponse> {
         match self.apply_one(command::Command::Send(send)) {
             outcome::Outcome::Send(outcome) => outcome.responses,
-            other => panic!("not a send's outcome: {other:?}"),
+            other => panic!("expected a send outcome, got {other:?}"),
         }
     }
 
@@ -116,7 +116,7 @@ impl Shard {
         match self.apply_one(ack(user, device, 1, seq)) {
             outcome::Outcome::Ack(ack) => Ok((ack.cursor.unwrap().seq, ack.more)),
             outcome::Outcome::Rejected(error) => Err(error.code()),
-            other => panic!("not an ack's outcome: {other:?}"),
+            other => panic!("expected an ack outcome, got {other:?}"),
         }
     }
 
@@ -125,7 +125,7 @@ impl Shard {
         match self.apply_one(command) {
             outcome::Outcome::Done(done) => Ok(done.more),
             outcome::Outcome::Rejected(error) => Err(error.code()),
-            other => panic!("neither done nor rejected: {other:?}"),
+            other => panic!("expected done or rejected, got {other:?}"),
         }
     }
 
@@ -408,7 +408,7 @@ pub fn send_result(response: &SendResponse) -> Result<Status, Code> {
 pub fn receipt(item: OutboxItem) -> Receipt {
     match item.content {
         Some(outbox_item::Content::Receipt(receipt)) => receipt,
-        other => panic!("not a receipt: {other:?}"),
+        other => panic!("expected a receipt, got {other:?}"),
     }
 }
 

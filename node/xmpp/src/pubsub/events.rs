@@ -149,8 +149,8 @@ mod tests {
 
     #[test]
     fn parses_interests_from_notify_features() {
-        let disco_info = "<query xmlns='http://jabber.org/protocol/disco#info'><identity category='client'/>\
-                     <feature var='urn:a'/><feature var='urn:b+notify'/></query>";
+        let disco_info = "<query xmlns='http://jabber.org/protocol/disco#info'><identity \
+             category='client'/><feature var='urn:a'/><feature var='urn:b+notify'/></query>";
         assert_eq!(
             parse_interests(&xml::parse(disco_info, 1000).unwrap()),
             ["urn:b"]

@@ -463,11 +463,11 @@ mod tests {
         parse(&xml::parse(&text, 10_000).unwrap(), true, "ann@a")
     }
 
-    const OPTIONS: &str = "<publish-options><x xmlns='jabber:x:data' type='submit'>\
-        <field var='FORM_TYPE' type='hidden'><value>http://jabber.org/protocol/pubsub#publish-options</value></field>\
-        <field var='pubsub#access_model'><value>open</value></field>\
-        <field var='pubsub#max_items'><value>max</value></field>\
-        <field var='pubsub#send_last_published_item'><value>never</value></field></x></publish-options>";
+    const OPTIONS: &str = "<publish-options><x xmlns='jabber:x:data' type='submit'><field var='FORM_TYPE' \
+         type='hidden'><value>http://jabber.org/protocol/pubsub#publish-options</value></field><field \
+         var='pubsub#access_model'><value>open</value></field><field \
+         var='pubsub#max_items'><value>max</value></field><field \
+         var='pubsub#send_last_published_item'><value>never</value></field></x></publish-options>";
 
     /// The publish options that OMEMO and bookmarks use are parsed, and round-trip through the
     /// configuration form.

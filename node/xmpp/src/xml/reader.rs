@@ -274,7 +274,8 @@ mod tests {
     #[test]
     fn parses_header_and_elements() {
         let text = format!(
-            "{HEADER}  <message to='a'><body>&lt;b&gt;</body></message> <r xmlns='urn:xmpp:sm:3'/></stream:stream>"
+            "{HEADER}  <message to='a'><body>&lt;b&gt;</body></message> <r \
+             xmlns='urn:xmpp:sm:3'/></stream:stream>"
         );
         let items = read_items(&text).unwrap();
         let [
@@ -378,8 +379,8 @@ mod tests {
     /// A client's elements are preserved, whatever namespace prefixes it uses.
     #[test]
     fn elements_round_trip() {
-        let text = "<message xmlns='jabber:client' xml:lang='de' xmlns:x='urn:x' x:mood='good'><x:y a='&apos;\"&#10;'>\
-                    <z xmlns='urn:z'/><body>a &amp; b</body></x:y></message>";
+        let text = "<message xmlns='jabber:client' xml:lang='de' xmlns:x='urn:x' x:mood='good'><x:y \
+             a='&apos;\"&#10;'><z xmlns='urn:z'/><body>a &amp; b</body></x:y></message>";
         let element = parse(text, 1000).unwrap();
         let wrapped = format!(
             "<stream xmlns='jabber:client'>{}</stream>",

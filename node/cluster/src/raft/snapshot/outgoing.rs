@@ -142,7 +142,8 @@ impl SnapshotSender {
             node = %self.remote.node,
             sent_bytes = bytes,
             attempts = self.timeouts,
-            "snapshot was not sent within a sixth of storage.purge_deadline_ms at raft.snapshot_bytes_per_second; restarting it at twice the rate"
+            "snapshot was not sent within a sixth of storage.purge_deadline_ms at \
+             raft.snapshot_bytes_per_second; restarting it at twice the rate"
         );
     }
 }

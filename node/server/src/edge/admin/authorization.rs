@@ -173,7 +173,8 @@ fn is_final(status: &Status) -> bool {
 
 fn audit_log_error(consequence: &str, reason: &str) -> Status {
     let message = format!(
-        "the command {consequence}: this node cannot write admin.log ({reason}). Free up space on its disk, or use another node"
+        "the command {consequence}: this node cannot write admin.log ({reason}). Free up space \
+         on its disk, or use another node"
     );
     to_status(&client_errors::retryable(Code::Unavailable, &message, 0))
 }

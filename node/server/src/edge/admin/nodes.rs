@@ -122,7 +122,8 @@ pub(super) fn wait_reasons(
             .has_files
             .then_some("other nodes are fetching its user files"),
         None => Some(
-            "it is not responding and may have user files that no other node has: restart it, or remove it with --lost",
+            "it is not responding and may have user files that no other node has: restart it, or \
+             remove it with --lost",
         ),
     };
     let is_unreachable = |other: &NodeId| {
@@ -161,7 +162,8 @@ pub(super) async fn ensure_all_nodes_up(
         return Ok(());
     }
     let reason = format!(
-        "cannot raise the feature level while a node is down: start {}, or remove a permanently lost node with `roost node remove --lost`",
+        "cannot raise the feature level while a node is down: start {}, or remove a permanently \
+         lost node with `roost node remove --lost`",
         down.join(", ")
     );
     Err(to_status(&client_errors::permanent(

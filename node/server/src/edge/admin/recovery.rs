@@ -50,7 +50,8 @@ pub(super) async fn recover(
     for (node, name) in lost.iter().zip(&request.lost) {
         if responses.contains_key(node) {
             return Err(reject(&format!(
-                "node {name} is responding, so it is not lost. If it is running but has lost its store, stop it first"
+                "node {name} is responding, so it is not lost. If it is running but has lost its \
+                 store, stop it first"
             )));
         }
     }

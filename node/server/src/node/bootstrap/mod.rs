@@ -96,7 +96,8 @@ impl Bootstrap {
                 .is_some_and(|plan| plan.cluster_id != identity_file.cluster_id);
             if identity_file.node != context.node_id.to_string() || other_cluster {
                 bail!(
-                    "the identity file in {} belongs to node {} of cluster {}, but the store next to it does not; use a matching identity file and store",
+                    "the identity file in {} belongs to node {} of cluster {}, but the store \
+                     next to it does not; use a matching identity file and store",
                     data_dir.display(),
                     identity_file.node,
                     identity_file.cluster_id
@@ -263,7 +264,8 @@ impl Bootstrap {
     fn reason_to_defer_creation(&self, elapsed: Duration) -> Option<String> {
         if let Some(newer_peer) = &*self.newer_peer.lock() {
             return Some(format!(
-                "not creating a cluster, because the node at {newer_peer} already belongs to one and has contacted this node; joining that cluster as soon as it responds"
+                "not creating a cluster, because the node at {newer_peer} already belongs to one \
+                 and has contacted this node; joining that cluster as soon as it responds"
             ));
         }
         let is_local = self.context.config.listen.peer.ip().is_loopback();

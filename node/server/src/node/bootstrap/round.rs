@@ -67,14 +67,18 @@ pub(super) fn decide(
     }
     if !local.cluster_id.is_empty() {
         return wait(format!(
-            "rebuilding: no node in cluster.initial_nodes that knows cluster {} is responding. Start the other nodes. If there are none, or they all report this, no usable store is left: delete nothing (the quarantined stores are kept) and see \"All nodes are corrupt\" in docs/RUNBOOK.md",
+            "rebuilding: no node in cluster.initial_nodes that knows cluster {} is responding. \
+             Start the other nodes. If there are none, or they all report this, no usable store \
+             is left: delete nothing (the quarantined stores are kept) and see \"All nodes are \
+             corrupt\" in docs/RUNBOOK.md",
             local.cluster_id
         ));
     }
     let own_address = local.node.as_ref().map(|node| &node.peer_address);
     if !own_address.is_some_and(|own_address| local.initial_nodes.contains(own_address)) {
         return wait(
-            "this node's address is not in cluster.initial_nodes, so it must join the cluster of those nodes, but no member of a cluster is responding there",
+            "this node's address is not in cluster.initial_nodes, so it must join the cluster of \
+             those nodes, but no member of a cluster is responding there",
         );
     }
     let mut initial_nodes = responses;
@@ -104,7 +108,8 @@ fn join(local: &Introduction, address: &str, response: &Introduction) -> anyhow:
     let peer_cluster_id = &plan.cluster_id;
     if !local.cluster_id.is_empty() && local.cluster_id != *peer_cluster_id {
         bail!(
-            "the node at {address} belongs to cluster {peer_cluster_id}, but this node belongs to {}",
+            "the node at {address} belongs to cluster {peer_cluster_id}, but this node belongs \
+             to {}",
             local.cluster_id
         );
     }
@@ -128,7 +133,8 @@ fn join(local: &Introduction, address: &str, response: &Introduction) -> anyhow:
 pub(super) fn check_not_removed(response: &Introduction) -> anyhow::Result<()> {
     anyhow::ensure!(
         !response.has_left,
-        "this node has left its cluster or its disk was declared lost, so it cannot rejoin; delete its data directory to join as a new node"
+        "this node has left its cluster or its disk was declared lost, so it cannot rejoin; \
+         delete its data directory to join as a new node"
     );
     Ok(())
 }
@@ -159,7 +165,8 @@ fn check_bootstrap_node(
         Ok(())
     } else {
         Err(
-            "has different [cluster] settings: shards, replication_factor and initial_nodes must match on all nodes"
+            "has different [cluster] settings: shards, replication_factor and initial_nodes must \
+             match on all nodes"
                 .to_owned(),
         )
     }

@@ -53,7 +53,12 @@ pub(crate) fn open(
         (Some(identity_file), Some(reason)) => {
             if !identity_file.is_replaceable {
                 bail!(
-                    "the store in {} is corrupt: {reason}. When this node last ran, some shards had no majority without it, so the node does not replace the store, and nothing was changed. Repair the disk or restore the files. If the other nodes serve every shard without this one, move the store away to rebuild the node. To give up the data that only this node has, move its whole data directory away; it then starts as a new node",
+                    "the store in {} is corrupt: {reason}. When this node last ran, some shards \
+                     had no majority without it, so the node does not replace the store, and \
+                     nothing was changed. Repair the disk or restore the files. If the other \
+                     nodes serve every shard without this one, move the store away to rebuild the \
+                     node. To give up the data that only this node has, move its whole data \
+                     directory away; it then starts as a new node",
                     path.display()
                 );
             }
@@ -61,7 +66,10 @@ pub(crate) fn open(
                 quarantine_paths(&config.data_dir).find(|quarantine| !quarantine.exists())
             else {
                 bail!(
-                    "{reason}. {QUARANTINED_STORES_MAX} stores are already quarantined in {}, and no rebuild has finished since. Check the disk first. If roost status shows that every shard is served without this node, remove them and restart; otherwise keep them",
+                    "{reason}. {QUARANTINED_STORES_MAX} stores are already quarantined in {}, \
+                     and no rebuild has finished since. Check the disk first. If roost status \
+                     shows that every shard is served without this node, remove them and restart; \
+                     otherwise keep them",
                     config.data_dir.display()
                 );
             };

@@ -36,7 +36,7 @@ pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
         scenario,
         crashes: 0,
     };
-    if scenario.fault_bias == FaultBias::Moved {
+    if scenario.fault_bias == FaultBias::ReplicaMoves {
         let router = scenario.cluster.router(0).expect("all nodes are running");
         scenario.cluster.add_node(&router).await;
         injector.record_fault("a node joins".to_owned());
@@ -53,10 +53,10 @@ pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
         if scenario.fault_bias != FaultBias::None && rng.random_bool(BIAS_PROBABILITY) {
             match scenario.fault_bias {
                 FaultBias::None => {}
-                FaultBias::Lonely => injector.isolate(rng).await,
-                FaultBias::Torn => injector.restart_between_leaders(rng).await,
-                FaultBias::Emptied => injector.wipe_with_stale_peer(rng).await,
-                FaultBias::Moved => injector.move_replica(rng).await,
+                FaultBias::IsolatedNode => injector.isolate(rng).await,
+                FaultBias::RestartBetweenLeaders => injector.restart_between_leaders(rng).await,
+                FaultBias::DiskLoss => injector.wipe_with_stale_peer(rng).await,
+                FaultBias::ReplicaMoves => injector.move_replica(rng).await,
             }
             continue;
         }

@@ -85,7 +85,7 @@ fn every_seed_upholds_all_guarantees() {
     subprocess::run_all(&plans, None, |result| {
         match result {
             Ok(result) => {
-                for (event, count) in &result.seen {
+                for (event, count) in &result.event_counts {
                     *event_counts.entry(event.clone()).or_default() += count;
                 }
                 accepted += result.accepted;
@@ -143,18 +143,18 @@ fn same_seed_reproduces_same_run() {
 #[test]
 fn detects_disks_that_skip_syncs() {
     let without_syncs = |seed| Plan {
-        disks_lie: true,
-        limit_s: 60,
+        skip_syncs: true,
+        timeout_s: 60,
         ..plan(seed)
     };
     let plans: Vec<Plan> = SEEDS.map(without_syncs).collect();
     let mut detected = false;
     subprocess::run_all(&plans, None, |result| {
         let loss_kinds = ["Lost", "ConflictingResponses", "RemovedEarly"];
-        let result = result.map(|result| result.found).unwrap_or_default();
+        let result = result.map(|result| result.findings).unwrap_or_default();
         detected |= result
             .iter()
-            .any(|found| loss_kinds.contains(&found.kind.as_str()));
+            .any(|finding| loss_kinds.contains(&finding.kind.as_str()));
         !detected
     });
     assert!(
@@ -167,40 +167,41 @@ fn detects_disks_that_skip_syncs() {
 pub(crate) fn plan(seed: u64) -> Plan {
     Plan {
         seed,
-        disks_lie: false,
-        slant: match seed % 10 {
-            1 => FaultBias::Lonely,
-            2 => FaultBias::Torn,
-            3 => FaultBias::Emptied,
-            4 | 7 => FaultBias::Moved,
+        skip_syncs: false,
+        fault_bias: match seed % 10 {
+            1 => FaultBias::IsolatedNode,
+            2 => FaultBias::RestartBetweenLeaders,
+            3 => FaultBias::DiskLoss,
+            4 | 7 => FaultBias::ReplicaMoves,
             _ => FaultBias::None,
         },
-        limit_s: CLIENT_TIMEOUT_S,
+        timeout_s: CLIENT_TIMEOUT_S,
     }
 }
 
 /// Describes what went wrong in a run, if anything, and how to reproduce it.
 fn describe_failure(result: &RunResult) -> Option<String> {
     let repro_command = format!(
-        "again: ROOST_SIMULATION_SEEDS={} cargo test --profile fast -p roost-server --test it simulation::every -- --nocapture",
+        "to reproduce: ROOST_SIMULATION_SEEDS={} cargo test --profile fast -p roost-server \
+         --test it simulation::every -- --nocapture",
         result.seed
     );
-    if !result.found.is_empty() {
-        let found: Vec<String> = result
-            .found
+    if !result.findings.is_empty() {
+        let findings: Vec<String> = result
+            .findings
             .iter()
-            .map(|found| format!("{}: {}", found.kind, found.what))
+            .map(|finding| format!("{}: {}", finding.kind, finding.description))
             .collect();
         return Some(format!(
             "seed {}: {} violations; the full history is in {:?}\n{}\n{}\n{repro_command}",
             result.seed,
-            found.len(),
+            findings.len(),
             result.history,
-            found.join("\n"),
-            result.about.join("\n"),
+            findings.join("\n"),
+            result.relevant_lines.join("\n"),
         ));
     }
-    let crashes = result.seen.get("crash").copied().unwrap_or(0);
+    let crashes = result.event_counts.get("crash").copied().unwrap_or(0);
     (result.accepted < ACCEPTED_MIN || crashes < CRASHES_MIN).then(|| {
         format!(
             "seed {} had too little activity: {} accepted, {crashes} crashes\n{repro_command}",

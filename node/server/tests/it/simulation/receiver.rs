@@ -258,7 +258,7 @@ impl Receiver<'_> {
         }
         self.scenario.recorder.record(Event::Delivered {
             client: run.client,
-            place: to_message_ref(position),
+            message_ref: to_message_ref(position),
             from: Device {
                 user: envelope.from.clone(),
                 device: envelope.device,

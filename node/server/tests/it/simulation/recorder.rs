@@ -51,7 +51,7 @@ impl Recorder {
             Event::Accepted {
                 to,
                 id,
-                place: message_ref,
+                message_ref,
                 ..
             } => {
                 let expires_us = self
@@ -97,8 +97,8 @@ impl Recorder {
         client
     }
 
-    pub(super) fn record_fault(&self, what: String) {
-        self.record(Event::Fault { what });
+    pub(super) fn record_fault(&self, description: String) {
+        self.record(Event::Fault { description });
     }
 
     /// Whether any message that was accepted for `user` and cannot have expired is missing from
@@ -150,7 +150,7 @@ pub(super) fn relevant_lines(
             | Event::Accepted { id, .. }
             | Event::Rejected { id, .. }
             | Event::Delivered { id, .. }
-            | Event::Ticked { id, .. } => id,
+            | Event::ReceiptReceived { id, .. } => id,
             Event::Fault { .. } => return true,
             _ => return false,
         };

@@ -19,14 +19,14 @@ pub(crate) enum FaultBias {
     /// No bias.
     None,
     /// A node is partitioned without knowing it.
-    Lonely,
+    IsolatedNode,
     /// A node restarts between a former leader and its successor.
-    Torn,
+    RestartBetweenLeaders,
     /// A node returns with an empty disk, and meets a node that was down while messages were
     /// accepted.
-    Emptied,
+    DiskLoss,
     /// A fourth node has joined, and replicas move between the nodes.
-    Moved,
+    ReplicaMoves,
 }
 
 /// The parameters of a run.
@@ -34,11 +34,11 @@ pub(crate) enum FaultBias {
 pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// Whether disks acknowledge syncs without performing them.
-    pub(crate) disks_lie: bool,
+    pub(crate) skip_syncs: bool,
     /// The dominant kind of fault.
-    pub(crate) slant: FaultBias,
+    pub(crate) fault_bias: FaultBias,
     /// Virtual time after which clients give up, in seconds. A passing run takes a fraction of it.
-    pub(crate) limit_s: u64,
+    pub(crate) timeout_s: u64,
 }
 
 /// The result of a run.
@@ -47,8 +47,8 @@ pub(crate) struct RunResult {
     pub(crate) seed: u64,
     pub(crate) accepted: u64,
     /// Number of occurrences of each event.
-    pub(crate) seen: BTreeMap<String, u64>,
-    pub(crate) found: Vec<Finding>,
+    pub(crate) event_counts: BTreeMap<String, u64>,
+    pub(crate) findings: Vec<Finding>,
     /// Digest of the history and of every byte on every disk.
     pub(crate) digest: String,
     pub(crate) virtual_time: Duration,
@@ -56,15 +56,15 @@ pub(crate) struct RunResult {
     /// Path of the history file, if there were violations.
     pub(crate) history: Option<PathBuf>,
     /// The history lines relevant to the violations.
-    pub(crate) about: Vec<String>,
+    pub(crate) relevant_lines: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Finding {
     /// The checker's name for the violation, or one that requires inspecting internal state:
-    /// `Diverged`, `VoteForgotten`, `IdReused` or `Mistreated`.
+    /// `Diverged`, `TermRegressed`, `IdReused` or `InvariantViolated`.
     pub(crate) kind: String,
-    pub(crate) what: String,
+    pub(crate) description: String,
 }
 
 /// Maximum number of history lines in a result.
@@ -96,41 +96,44 @@ pub(crate) fn run(plan: Plan) -> RunResult {
     let violations = checker::check(&outcome.records);
     let violations = violations.iter().map(|violation| Finding {
         kind: violation_kind(violation),
-        what: violation.to_string(),
+        description: violation.to_string(),
     });
     let internal = |kind: &'static str, descriptions: Vec<String>| {
         descriptions.into_iter().map(move |description| Finding {
             kind: kind.to_owned(),
-            what: description,
+            description,
         })
     };
-    let found: Vec<Finding> = violations
+    let findings: Vec<Finding> = violations
         .chain(internal("Diverged", outcome.diverged))
-        .chain(internal("VoteForgotten", outcome.term_regressions))
+        .chain(internal("TermRegressed", outcome.term_regressions))
         .chain(internal("IdReused", outcome.reused_ids))
-        .chain(internal("Mistreated", outcome.violations))
+        .chain(internal("InvariantViolated", outcome.violations))
         .collect();
     let (mut history, mut relevant_lines) = (None, Vec::new());
-    if !found.is_empty() {
+    if !findings.is_empty() {
         let name = format!("{}-{}", plan.seed, std::process::id());
         history = Some(recorder::save_history(&name, &outcome.records));
-        let messages: Vec<String> = found.iter().map(|found| found.what.clone()).collect();
+        let messages: Vec<String> = findings
+            .iter()
+            .map(|finding| finding.description.clone())
+            .collect();
         relevant_lines = recorder::relevant_lines(&outcome.records, &messages, HISTORY_LINES_MAX);
     }
     RunResult {
         seed: plan.seed,
         accepted: outcome.accepted as u64,
-        seen: outcome
+        event_counts: outcome
             .event_counts
             .into_iter()
             .map(|(description, count)| (description.to_owned(), count))
             .collect(),
-        found,
+        findings,
         digest: format!("{:032x}", outcome.digest),
         virtual_time: outcome.virtual_time,
         real_time: started.elapsed(),
         history,
-        about: relevant_lines,
+        relevant_lines,
     }
 }
 

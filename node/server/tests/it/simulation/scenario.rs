@@ -46,7 +46,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// State shared by all clients.
 pub(super) struct Scenario {
     seed: u64,
-    /// See [`Plan::slant`].
+    /// See [`Plan::fault_bias`].
     pub(super) fault_bias: FaultBias,
     pub(super) cluster: Cluster,
     pub(super) recorder: Recorder,
@@ -99,7 +99,7 @@ impl Scenario {
         let cluster = Cluster::start(seed, offsets_ms).await;
         let mut scenario = Self {
             seed,
-            fault_bias: plan.slant,
+            fault_bias: plan.fault_bias,
             cluster,
             recorder: Recorder::new(),
             accounts: Vec::new(),
@@ -110,7 +110,7 @@ impl Scenario {
             settled: RefCell::default(),
             isolated_node: Cell::new(None),
             faults_ended_at: Cell::new(None),
-            deadline: Instant::now() + Duration::from_secs(plan.limit_s),
+            deadline: Instant::now() + Duration::from_secs(plan.timeout_s),
             violations: RefCell::default(),
             event_counts: RefCell::default(),
         };
@@ -130,7 +130,7 @@ impl Scenario {
             scenario.group_members.push(account);
         }
         scenario.active_senders.set(scenario.accounts.len());
-        scenario.cluster.set_skip_syncs(plan.disks_lie);
+        scenario.cluster.set_skip_syncs(plan.skip_syncs);
         scenario
     }
 

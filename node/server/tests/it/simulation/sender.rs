@@ -389,7 +389,7 @@ impl<'a> Sender<'a> {
             client,
             to,
             id,
-            place: cursor,
+            message_ref: cursor,
         });
         match response.status() {
             Status::Accepted => {}
@@ -434,11 +434,11 @@ impl<'a> Sender<'a> {
         };
         if current < status {
             sent.state = State::Accepted(message_ref, status);
-            self.scenario.recorder.record(Event::Ticked {
+            self.scenario.recorder.record(Event::ReceiptReceived {
                 client: self.run,
                 to: sent.send.to.clone(),
                 id: sent.send.id.clone(),
-                tick: status,
+                status,
             });
         }
     }

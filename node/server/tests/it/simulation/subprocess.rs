@@ -132,7 +132,7 @@ pub(crate) fn run_one(plan: Plan, failpoint: Option<&str>) -> Result<RunResult, 
     let _ = fs::remove_file(path("json"));
     match result {
         Some(result) => {
-            if result.found.is_empty() {
+            if result.findings.is_empty() {
                 let _ = fs::remove_file(path("log"));
             }
             Ok(result)

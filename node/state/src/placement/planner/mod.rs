@@ -177,7 +177,8 @@ pub fn removal_blocker(input: &PlannerInput<'_>, leaving: NodeId) -> Option<Stri
     let stuck = model.stuck_replicas(leaving);
     if stuck.without_majority > 0 {
         return Some(format!(
-            "{} of its replicas cannot move, because most copies of their shards are lost; see `roost shard recover --help`",
+            "{} of its replicas cannot move because most replicas of their shards are lost; see \
+             `roost shard recover --help`",
             stuck.without_majority
         ));
     }
@@ -187,8 +188,9 @@ pub fn removal_blocker(input: &PlannerInput<'_>, leaving: NodeId) -> Option<Stri
         .count();
     let reason = || {
         format!(
-            "{} of its replicas have nowhere to go: their shards have up to {} copies, each on another node. Other nodes that \
-             take copies now: {targets}. Add a node, or check whether the others are reachable and have free disk space",
+            "{} of its replicas have nowhere to go: their shards have up to {} replicas, each on \
+             a different node. Other nodes currently accepting replicas: {targets}. Add a node, \
+             or check that the others are reachable and have free disk space",
             stuck.without_target, stuck.max_replica_count
         )
     };

@@ -29,7 +29,7 @@ const USED_TOKENS_MAX: usize = 32;
 /// Creates the account if needed, adds the device if one is given, and sets the user's name.
 pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddAppUser) -> Result<Outcome, Error> {
     if !add.user.starts_with(APP_USER_PREFIX) {
-        return Ok(rejected(Code::Invalid, "this is no user of the app"));
+        return Ok(rejected(Code::Invalid, "not an app user"));
     }
     let user = match lifecycle::get_or_create(ctx, &add.user)? {
         Ok(user) => user,
@@ -59,7 +59,7 @@ pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
     let reason = match expires_ms.saturating_sub(now_ms) {
         0 => "the token has expired",
         remaining_ms if remaining_ms <= TOKEN_LIFE_MAX_MS + BACKEND_CLOCK_SKEW_MS => return Ok(()),
-        _ => "the token lives for more than 10 minutes, so it needs the claim `iat`",
+        _ => "a token valid for more than 10 minutes requires the `iat` claim",
     };
     Err(rejection(Code::Unauthenticated, reason))
 }
@@ -91,14 +91,14 @@ fn log_in(
         .iter()
         .find(|it| it.token_hash == token_device.token_hash)
     {
-        let reason = "the token has added another device already; each login needs a new token";
+        let reason = "the token was already used for another device; each login needs a new token";
         let duplicate = existing.filter(|_| previous.key_hash == token_device.key_hash);
         return Ok(Err(
             duplicate.unwrap_or_else(|| rejected(Code::Forbidden, reason))
         ));
     }
     if used.len() >= USED_TOKENS_MAX {
-        let reason = "this user has logged in too often in the last minutes";
+        let reason = "too many recent logins for this user";
         return Ok(Err(rejected_with(retry_later(
             Code::TooManyRequests,
             reason,

@@ -45,7 +45,7 @@ pub(crate) fn add_to_account(
     {
         return Ok(rejected(
             Code::AlreadyExists,
-            "a device of this name has another key",
+            "a device with this name already exists with a different key",
         ));
     }
     let is_full = user.devices.len() >= ctx.limits.devices_max as usize;
@@ -223,7 +223,9 @@ fn remove_oldest(
     let is_oldest = |device: &mut Device| Some(recency(device)) == oldest;
     let removed: Vec<Device> = user.devices.extract_if(.., is_oldest).collect();
     finish_removal(ctx, name, user, &removed, Some(DeviceChange::WasIdle))?;
-    Ok(ctx.account(name)?.expect("`leave` has stored the user"))
+    Ok(ctx
+        .account(name)?
+        .expect("`finish_removal` stored the user"))
 }
 
 /// Returns the account that a new device joins, or the command's outcome if it joins none.
@@ -252,7 +254,7 @@ fn resolve_account(
         Some(user) => Ok(user),
         None => Err(rejected(
             Code::WrongPin,
-            "the code or the user id is wrong, or the code has expired",
+            "wrong user id, or wrong or expired code",
         )),
     })
 }

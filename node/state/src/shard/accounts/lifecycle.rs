@@ -25,11 +25,13 @@ pub(crate) fn get_or_create(
     name: &str,
 ) -> Result<Result<User, Outcome>, Error> {
     Ok(match ctx.txn.user(name)? {
-        _ if UserId::is_group(name) => Err(rejected(Code::Invalid, "only groups have such an id")),
+        _ if UserId::is_group(name) => {
+            Err(rejected(Code::Invalid, "this id is reserved for groups"))
+        }
         Some(user) if !user.removed => Ok(user),
         Some(_) => Err(rejected(
             Code::Overloaded,
-            "the account's removal has not finished",
+            "the account is still being removed",
         )),
         None => Ok(erasure::new_user(ctx, name)?),
     })

@@ -2,11 +2,10 @@
 //! replicated state (`roost_cluster::blobs`).
 
 use bytes::Bytes;
-use prost::Message as _;
 use roost_base::types::UserHash;
 use roost_proto::storage::change_media::Step as Change;
 use roost_proto::storage::{AccountRow, ChangeMedia, DeviceName, Media, Outcome, SentFile, job};
-use roost_proto::v1::{Code, Envelope, File, Kind, Relation, Stanza};
+use roost_proto::v1::{Code, Envelope, Relation};
 
 use super::settings;
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS, subtract};
@@ -51,7 +50,8 @@ pub(crate) fn change(
             let mut account = settings::load(ctx, user)?;
             account.media_bytes = account.media_bytes.saturating_add(charged_bytes(media));
             if account.media_bytes > ctx.limits.media_bytes_max {
-                let reason = "the files of this account take too much room: wait until some have expired, or delete them";
+                let reason = "the account's file quota is exceeded: delete some files or wait for them to \
+                     expire";
                 return Ok(rejected(Code::QueueFull, reason));
             }
             let media = Media {
@@ -82,7 +82,10 @@ pub(crate) fn change(
         (Some(Change::Complete(_)), None) => return Ok(rejected(Code::NotFound, "no such file")),
         (Some(Change::Share(reader)), Some(existing)) => {
             if !existing.reader.is_empty() && existing.reader != *reader {
-                return Ok(rejected(Code::Forbidden, "the file is for others"));
+                return Ok(rejected(
+                    Code::Forbidden,
+                    "the file is shared with a different recipient",
+                ));
             }
             let media = Media {
                 reader: reader.clone(),
@@ -223,14 +226,8 @@ fn delete_sent_index(ctx: &mut ApplyContext<'_, '_>, user: &str, media: &Media) 
 /// Returns the id of a message's file. Ids are hexadecimal; arbitrary text must not become part of
 /// a key.
 fn file_id(envelope: &Envelope) -> Option<String> {
-    let body = envelope.body.clone();
-    let file = match envelope.kind() {
-        Kind::File => File::decode(body).ok(),
-        Kind::Stanza => Stanza::decode(body).ok()?.file,
-        _ => None,
-    };
-    let id = file?.id;
-    (!id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric())).then_some(id)
+    let id = &envelope.file_id;
+    (!id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric())).then(|| id.clone())
 }
 
 /// Schedules the expiry of a file at the given time. The caller stores `account`.

@@ -83,7 +83,7 @@ pub(crate) fn publish(ctx: &mut ApplyContext<'_, '_>, publish: &Publish) -> Resu
         row.next_number += 1;
         account.published_bytes += item_bytes(item, &new);
         if account.published_bytes > BYTES_MAX {
-            let reason = "the account has published too much: delete something first";
+            let reason = "the account's published items exceed its quota: delete some first";
             return Ok(rejected(Code::QueueFull, reason));
         }
         ctx.txn.put_row(&Key::Item(home, user, topic, item), &new);

@@ -28,12 +28,16 @@ pub(crate) fn change(
     let name = &command.user;
     let change = command.change.as_ref().and_then(|it| it.change.as_ref());
     let Some(change) = change.filter(|_| UserId::is_service(name)) else {
-        let reason = "the name of a service is no phone number, and begins neither with user. nor with group.";
+        let reason =
+            "a service account name must not be a phone number or start with user. or group.";
         return Ok(rejected(Code::Invalid, reason));
     };
     let mut service = settings::load(ctx, name)?.service.unwrap_or_default();
     if !apply(&mut service, change) {
-        return Ok(rejected(Code::QueueFull, "a service has at most 16 tokens"));
+        return Ok(rejected(
+            Code::QueueFull,
+            "a service account can have at most 16 tokens",
+        ));
     }
     // A mistyped name must not look like a successful revocation.
     if matches!(change, Change::Revoke(_)) && ctx.account(name)?.is_none() {

@@ -207,11 +207,11 @@ pub(crate) fn verify_lock(
     let state = attempts.get_or_insert_default();
     let delay_ms = state.opens_ms.saturating_sub(ctx.now());
     if delay_ms > 0 {
-        let reason = "wrong codes of the registration lock were entered: wait before the next try";
+        let reason = "too many wrong registration lock codes: wait before trying again";
         return Ok(Err(locked_error(reason, delay_ms)));
     }
     if code_hash.is_empty() {
-        let reason = "the account has a registration lock: its code is needed, too";
+        let reason = "the account has a registration lock: its code is also required";
         return Ok(Err(locked_error(reason, 0)));
     }
     if is_correct {
@@ -227,7 +227,7 @@ pub(crate) fn verify_lock(
         state.wrong_hash = bytes::Bytes::copy_from_slice(code_hash);
         put(ctx, name, &row);
     }
-    let reason = "the code of the registration lock is wrong";
+    let reason = "wrong registration lock code";
     Ok(Err(locked_error(reason, delay_ms)))
 }
 
@@ -273,7 +273,7 @@ pub(crate) fn set_blocked(
     let key = Key::Block(ctx.home(), &set.user, &set.peer);
     if set.blocked {
         if user.blocked >= BLOCKS_MAX {
-            return Ok(rejected(Code::QueueFull, "too many users are blocked"));
+            return Ok(rejected(Code::QueueFull, "too many blocked users"));
         }
         user.blocked += 1;
         ctx.txn.put_empty(&key);

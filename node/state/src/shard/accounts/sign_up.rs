@@ -51,7 +51,7 @@ pub(crate) fn request_pin(
         return Ok(if row.requests[index].call == request.call {
             done(false)
         } else {
-            rejected(Code::AlreadyExists, "this PIN was requested before")
+            rejected(Code::AlreadyExists, "this PIN was already requested")
         });
     }
     let now = ctx.now();
@@ -159,7 +159,7 @@ pub(crate) fn register(
 /// Deletes expired requests, and the phone number's row along with the last one. Runs as the
 /// number's `expire_sign_up` job, which has already been deleted.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, number: &[u8]) -> Result<(), Error> {
-    let number = UserHash(number.try_into().expect("only this module writes the job"));
+    let number = UserHash(number.try_into().expect("only this module creates the job"));
     let Some(mut row) = load(ctx, number)? else {
         return Ok(());
     };
@@ -226,7 +226,7 @@ fn too_many_requests(wait_ms: u64, reason: &str) -> Outcome {
 fn pin_expired() -> Outcome {
     rejected(
         Code::PinExpired,
-        "the PIN has expired, or was entered wrongly too often: request another one",
+        "the PIN has expired or had too many failed attempts: request a new one",
     )
 }
 

@@ -195,7 +195,7 @@ pub(crate) fn level_after(applied: &Applied, batch: &Batch) -> Result<u32, Error
         return Ok(level);
     }
     Err(Error::UnknownFormat {
-        what: "the state of a shard",
+        what: "shard state",
         version: level,
         known: supported,
     })
@@ -213,7 +213,8 @@ pub fn client_time_lag_ms(ahead_ms: u64, dedup_window_ms: u64) -> u64 {
 /// Subtracts a deleted row from a counter. Underflow is a state machine bug, so this panics rather
 /// than diverge from the other replicas.
 pub(crate) fn subtract(sum: u64, amount: u64) -> u64 {
-    sum.checked_sub(amount).expect("a deleted row was counted")
+    sum.checked_sub(amount)
+        .expect("counter underflow: a deleted row was never counted")
 }
 
 fn client_time_ms(applied: &Applied, dedup_window_ms: u64) -> u64 {

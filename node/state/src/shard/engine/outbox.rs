@@ -244,7 +244,10 @@ pub(crate) fn backlog(ctx: &mut ApplyContext<'_, '_>, shard: ShardId) -> Result<
 
 /// Returns the outcome for a command whose receipts do not fit in the outbox.
 pub(crate) fn overloaded() -> Outcome {
-    rejected(Code::Overloaded, "too many receipts wait for another shard")
+    rejected(
+        Code::Overloaded,
+        "too many receipts are pending for another shard",
+    )
 }
 
 /// Builds a receipt from a user to a sender, without the entries that it covers.

@@ -139,7 +139,7 @@ impl<R: HotRow> RowTable<R> {
     /// until it is put back, so it must not be looked up or [written](Self::write) in the meantime.
     pub(crate) fn take(&mut self, key: &[u8]) -> (RowIndex<R>, Option<R>) {
         let cached = self.rows.get_full_mut(key);
-        let (index, _, cached) = cached.expect("a row is read before it is taken");
+        let (index, _, cached) = cached.expect("a row must be loaded before it is taken");
         let row = cached.row.take();
         let slot = RowIndex {
             index,
@@ -178,7 +178,10 @@ impl<R: HotRow> RowTable<R> {
 
     fn write(&mut self, put: &mut impl FnMut(&Bytes, Option<Bytes>)) {
         for slot in self.dirty.drain(..) {
-            let (key, cached) = self.rows.get_index_mut(slot).expect("rows stay in place");
+            let (key, cached) = self
+                .rows
+                .get_index_mut(slot)
+                .expect("row indexes are stable");
             cached.is_dirty = false;
             let value = cached.row.as_ref().map(|row| value::encode(key, row));
             self.bytes -= cached.bytes;

@@ -97,7 +97,7 @@ impl Machine for UserShard {
 
 fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome, Error> {
     let Some(command) = &command.command else {
-        return Ok(rejected(Code::Internal, "an empty command"));
+        return Ok(rejected(Code::Internal, "empty command"));
     };
     let subject = admission::command(command).subject;
     if subject.is_some_and(|user| !ctx.owns(user)) {
@@ -159,6 +159,9 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         | Kind::FinishMove(_)
         | Kind::PreferLeader(_)
         | Kind::RecoverShard(_)
-        | Kind::PauseMoves(_) => Ok(rejected(Code::Internal, "a command for the meta shard")),
+        | Kind::PauseMoves(_) => Ok(rejected(
+            Code::Internal,
+            "meta shard command sent to a user shard",
+        )),
     }
 }

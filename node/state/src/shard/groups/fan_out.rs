@@ -55,7 +55,7 @@ impl GroupSender {
         let sender = match sender.map(|sender| members.remove(sender)) {
             None => Err(rejection(Code::NotFound, NOT_A_MEMBER)),
             Some((_, member)) if row.only_admins_post && member.role() < GroupRole::Admin => {
-                let reason = "only administrators write to this group";
+                let reason = "only administrators can post to this group";
                 Err(rejection(Code::Forbidden, reason))
             }
             Some(sender) => Ok(sender),

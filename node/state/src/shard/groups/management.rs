@@ -32,7 +32,7 @@ use crate::storage::keys::Key;
 /// Maximum number of users in one group change.
 pub const NAMES_MAX: usize = MEMBERS_MAX;
 
-const GROUP_FULL: &str = "a group has at most 1,024 members";
+const GROUP_FULL: &str = "a group can have at most 1,024 members";
 
 /// Time to live of a change notice in a member's queue.
 const NOTICE_TTL_MS: u64 = 30 * DAY_MS;
@@ -57,7 +57,7 @@ pub(crate) fn change(
     let (name, by) = (&change.group, &change.by);
     let action = change.action.as_ref();
     let Some(action) = action.filter(|_| UserId::is_group(name) && is_individual(by)) else {
-        return Ok(rejected(Code::Invalid, "this is no change of a group"));
+        return Ok(rejected(Code::Invalid, "invalid group change"));
     };
     if let Some(reason) = validation_error(name, action) {
         return Ok(rejected(Code::Invalid, reason));
@@ -107,18 +107,18 @@ fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
         // Otherwise a user could claim the address before the app does, and receive the app's
         // messages to it.
         Action::Create(_) if is_app_group => {
-            return Some("only services make groups with such an address");
+            return Some("only service accounts can create groups with this address");
         }
-        Action::Manage(_) if !is_app_group => return Some("this is no group of the app"),
+        Action::Manage(_) if !is_app_group => return Some("not an app group"),
         Action::Create(edit) | Action::Edit(edit) | Action::Manage(edit) => edit,
         Action::Invite(_) | Action::Join(_) => return None,
     };
     if edit.add.len() + edit.remove.len() + edit.roles.len() > NAMES_MAX {
-        return Some("a change of a group names at most 1,024 people");
+        return Some("a group change can list at most 1,024 users");
     }
     // The group could be deleted immediately, and a retried command would then recreate it.
     let may_be_empty = matches!(action, Action::Create(_)) && !edit.remove.is_empty();
-    may_be_empty.then_some("a new group has no member to remove")
+    may_be_empty.then_some("cannot remove members from a new group")
 }
 
 fn adds_member(edit: &GroupEdit) -> bool {

@@ -126,7 +126,7 @@ impl GroupState {
         } else {
             Err(rejected(
                 Code::Forbidden,
-                "this needs an administrator of the group, or for roles an owner",
+                "requires an administrator of the group, or an owner to change roles",
             ))
         }
     }

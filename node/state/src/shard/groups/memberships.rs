@@ -145,7 +145,10 @@ pub(crate) fn leave_all(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<()
         (group, Content::GroupResponse(response))
     });
     let has_capacity = outbox::enqueue_receipts(ctx, responses.collect())?;
-    debug_assert!(has_capacity, "answers to groups always have room");
+    debug_assert!(
+        has_capacity,
+        "group responses are exempt from the outbox limit"
+    );
     Ok(())
 }
 

@@ -38,7 +38,7 @@ use crate::storage::keys::Key;
 pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcome, Error> {
     let (mut responses, mut has_no_account) = (Vec::with_capacity(send.items.len()), false);
     if !UserId::is_valid(&send.from) {
-        let invalid = || rejection(Code::Invalid, "no valid sender");
+        let invalid = || rejection(Code::Invalid, "invalid sender");
         responses.extend(
             send.items
                 .iter()
@@ -155,7 +155,7 @@ impl<'a> PairRows<'a> {
         if !is_valid(item) {
             let invalid = rejection(
                 Code::Invalid,
-                "no valid id, chain, position or time to live",
+                "invalid id, producer id, position or time to live",
             );
             return Ok(reject(item, self.to, invalid));
         }
@@ -238,7 +238,7 @@ impl<'a> PairRows<'a> {
         if item.sent_at_ms > ctx.client_now().saturating_add(CLOCK_AHEAD_MAX_MS) {
             return Err(retry_later(
                 Code::ClockAhead,
-                "the sending time is in the future: check the device's clock",
+                "the send time is in the future: check the device's clock",
             ));
         }
         Ok(())
@@ -257,7 +257,7 @@ impl<'a> PairRows<'a> {
         has_capacity.then_some(()).ok_or_else(|| {
             retry_later(
                 Code::Overloaded,
-                "this device has too many remembered ids, and some have a sending time in the future",
+                "this device has too many dedup entries, and some have a send time in the future",
             )
         })
     }
@@ -272,7 +272,7 @@ impl<'a> PairRows<'a> {
         if item.rejection() != Code::Unspecified {
             return Ok(Err(rejection(
                 item.rejection(),
-                "the message is out of the server's bounds",
+                "the message exceeds the server's limits",
             )));
         }
         if item.sent_at_ms < oldest_accepted_ms(ctx) || item.sent_at_ms <= self.usage.evicted_ms {
@@ -288,7 +288,7 @@ impl<'a> PairRows<'a> {
         };
         let removal = item.last_removal.as_deref();
         if user.is_group && removal.is_some_and(|&removal| seq_gaps::is_lost(user, removal)) {
-            let reason = "a restore has brought back a member who was removed before this message";
+            let reason = "a restore brought back a member who was removed before this message";
             return Ok(Err(rejection(Code::Forbidden, reason)));
         }
         let is_dropped = settings::has_blocked(ctx, self.to, user, self.from)?;
@@ -306,6 +306,7 @@ impl<'a> PairRows<'a> {
             device: self.id.device.0,
             kind: item.kind,
             body: item.body.clone(),
+            file_id: item.file_id.clone(),
             sent_at_ms: item.sent_at_ms,
             urgent: item.urgent,
             relates_to: item.relates_to.clone(),
@@ -317,7 +318,7 @@ impl<'a> PairRows<'a> {
         if copies && !outbox::has_capacity_for_copy(ctx, &envelope)? {
             return Ok(Err(retry_later(
                 Code::Overloaded,
-                "too many copies of messages wait for the shard of their sender",
+                "too many message copies are pending for the sender's shard",
             )));
         }
         let copy = copies.then(|| Envelope {
@@ -341,7 +342,10 @@ impl<'a> PairRows<'a> {
         envelope: Envelope,
         ttl_ms: u64,
     ) -> Result<Result<(), Rejection>, Error> {
-        let user = self.recipient.as_mut().expect("the caller has found it");
+        let user = self
+            .recipient
+            .as_mut()
+            .expect("the caller checked that the recipient exists");
         if user.is_group {
             let group_sender = match &mut self.group_sender {
                 Some(group_sender) => group_sender,
@@ -359,7 +363,7 @@ impl<'a> PairRows<'a> {
             Capacity::RetryLater => {
                 return Ok(Err(retry_later(
                     Code::Overloaded,
-                    "entries of the queue are being deleted",
+                    "queue entries are still being deleted",
                 )));
             }
             Capacity::Exhausted(code) => return Ok(Err(queue_full(code))),
@@ -494,13 +498,13 @@ fn reject(item: &SendItem, to: &str, error: Rejection) -> SendResponse {
 }
 
 fn id_too_old() -> Rejection {
-    rejection(Code::IdTooOld, "the id may have been forgotten")
+    rejection(Code::IdTooOld, "the id is too old to be deduplicated")
 }
 
 fn queue_full(code: Code) -> Rejection {
     let reason = match code {
-        Code::SenderQuota => "you hold as much of the recipient's queue as is left for others",
-        _ => "the recipient's queue is full, and none of its devices takes anything",
+        Code::SenderQuota => "you have used your fair share of the recipient's queue",
+        _ => "the recipient's queue is full, and none of their devices is receiving messages",
     };
     rejection(code, reason)
 }

@@ -97,7 +97,10 @@ pub(crate) fn record_id(
         segment,
         ..DedupSegment::default()
     }));
-    let newest = usage.segments.last_mut().expect("there is a newest part");
+    let newest = usage
+        .segments
+        .last_mut()
+        .expect("at least one segment exists");
     newest.ids += 1;
     newest.newest_ms = newest.newest_ms.max(sent_at_ms);
     newest.segment

@@ -162,6 +162,7 @@ pub(crate) fn redact_body(
         return Ok(());
     };
     let bytes = std::mem::take(&mut envelope.body).len() as u64;
+    envelope.file_id.clear();
     envelope.is_redacted = true;
     user.bytes = subtract(user.bytes, bytes);
     ctx.applied.queued_bytes = subtract(ctx.applied.queued_bytes, bytes);

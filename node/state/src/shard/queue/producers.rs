@@ -26,14 +26,14 @@ pub(crate) fn check(producers: &[Producer], item: &SendItem) -> Result<(), Rejec
     if item.position < expected {
         return Err(rejection(
             Code::PositionTaken,
-            "the position was answered, and the answer is no longer kept",
+            "the position was already consumed, and its response is no longer stored",
         ));
     }
     let gap = match existing {
         Some(_) => rejection(Code::PositionGap, "an earlier position is missing"),
         None => rejection(
             Code::UnknownProducer,
-            "the chain is unknown: send all unanswered messages again in a new chain",
+            "unknown producer: resend all pending messages with a new producer id",
         ),
     };
     Err(Rejection {

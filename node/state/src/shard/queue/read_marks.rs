@@ -25,7 +25,7 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
         return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
     if !UserId::is_valid(&read.from) {
-        return Ok(rejected(Code::Invalid, "the sender's user id is malformed"));
+        return Ok(rejected(Code::Invalid, "malformed sender user id"));
     }
     let up_to = read.up_to.unwrap_or_default();
     if up_to.incarnation != user.incarnation {
@@ -77,7 +77,10 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
 fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcome, Error> {
     let key = Key::Membership(ctx.home(), &read.user, &read.from);
     let Some(mut membership): Option<MembershipRow> = ctx.txn.row(&key)? else {
-        return Ok(rejected(Code::NotFound, "you are no member of this group"));
+        return Ok(rejected(
+            Code::NotFound,
+            "you are not a member of this group",
+        ));
     };
     let message_ref = read.message_ref.unwrap_or_default();
     if message_ref.seq <= membership.read_seq {

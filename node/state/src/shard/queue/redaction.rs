@@ -77,6 +77,6 @@ pub(crate) fn redact(
 fn not_author_error() -> Rejection {
     rejection(
         Code::Forbidden,
-        "only its author, or an administrator of the group, may change a message",
+        "only the author or an administrator of the group may edit or delete a message",
     )
 }

@@ -326,9 +326,7 @@ fn summarize_profile(profile: Profile) -> ProfileSummary {
 
 /// Returns the id by which clients identify an avatar (XEP-0084, section 4.1).
 fn avatar_id(avatar: &[u8]) -> String {
-    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, avatar);
-    let bytes = hash.as_ref().iter();
-    bytes.map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, avatar))
 }
 
 /// Reduces an ephemeral request to the parts that may reach its recipient. Nothing is accepted from
@@ -426,7 +424,7 @@ mod tests {
         assert_eq!(
             run_filter(&shard, presence()),
             (false, false),
-            "not answered"
+            "not yet approved"
         );
         let inbound_change = |action: Subscription| {
             let item = OutboxItem {

@@ -203,7 +203,7 @@ fn check_account(
         (group, Content::GroupResponse(claim))
     });
     let is_enqueued = outbox::enqueue_receipts(ctx, claims.collect())?;
-    debug_assert!(is_enqueued, "answers to groups always have room");
+    debug_assert!(is_enqueued, "group responses always fit in the outbox");
     for mut contact in contacts {
         let to = std::mem::replace(&mut contact.user, name.to_owned());
         let (shard, content) = (ctx.shard_of(&to), Some(Content::ContactCheck(contact)));

@@ -277,7 +277,10 @@ fn dedup_eviction_neither_blocks_sender_nor_admits_duplicates() {
         shard.now_ms = NOON_MS + n;
         assert_eq!(shard.send_one("alice", "bob", nth(n)), Ok(Status::Accepted));
     }
-    assert!(shard.rows().len() < 100 + 16 + 12, "few ids are kept");
+    assert!(
+        shard.rows().len() < 100 + 16 + 12,
+        "few dedup entries are retained"
+    );
     // Resend every message, newest first, like a client that lost its producer id and the
     // responses.
     for n in (1..=100).rev() {
@@ -482,7 +485,11 @@ fn lookups_are_rate_limited() {
     assert_eq!(charge_lookup(shard, 1_900..2_200, false), HOUR_MS);
     assert_eq!(charge_lookup(shard, 2_000..2_100, false), 0);
     assert_eq!(charge_lookup(shard, 2_100..2_101, false), LOOKUP_COST_MS);
-    assert_eq!(charge_lookup(shard, 0..2_100, false), 0, "all are paid for");
+    assert_eq!(
+        charge_lookup(shard, 0..2_100, false),
+        0,
+        "all were already charged"
+    );
     assert_eq!(
         charge_lookup(shard, 2_100..2_200, true),
         HOUR_MS + LOOKUP_COST_MS

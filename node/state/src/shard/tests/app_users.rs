@@ -23,7 +23,7 @@ fn log_in(shard: &mut Shard, token: u8, key: u8) -> Result<u32, Code> {
     match shard.apply_one(add_user(ANN, Some(device))) {
         outcome::Outcome::Device(added) => Ok(added.device),
         outcome::Outcome::Rejected(error) => Err(error.code()),
-        other => panic!("no device: {other:?}"),
+        other => panic!("expected a device outcome, got {other:?}"),
     }
 }
 
@@ -79,7 +79,7 @@ fn token_adds_only_one_device() {
     assert_eq!(log_in(&mut shard, 1, 1), Ok(1));
     assert_eq!(log_in(&mut shard, 1, 2), Err(Code::Forbidden));
     assert_eq!(log_in(&mut shard, 2, 2), Ok(2));
-    assert_eq!(shard.seqs(ANN), [1], "the first device is told");
+    assert_eq!(shard.seqs(ANN), [1], "the first device is notified");
     assert_eq!(log_in(&mut shard, 1, 2), Err(Code::Forbidden));
 
     assert_eq!(shard.execute(remove_device(ANN, "browser-1")), Ok(false));
@@ -169,12 +169,12 @@ fn webhook_has_one_job_while_entries_are_pending() {
     assert_eq!(webhook_jobs(&shard), []);
     assert_eq!(shard.send_one("bob", "bot", item(1)), Ok(Status::Accepted));
     let [(first, 0)] = webhook_jobs(&shard)[..] else {
-        panic!("one call");
+        panic!("expected one call");
     };
     finish_job(&mut shard, first, NOON_MS + 1_000);
     assert_eq!(shard.send_one("bob", "bot", item(2)), Ok(Status::Accepted));
     let [(retry, 1)] = webhook_jobs(&shard)[..] else {
-        panic!("a new message does not end the pause");
+        panic!("a new message must not reset the backoff");
     };
     assert_eq!(retry.due_ms, NOON_MS + 1_000);
 
@@ -183,7 +183,7 @@ fn webhook_has_one_job_while_entries_are_pending() {
         finish_job(&mut shard, retry, 0);
     }
     let [(next, 0)] = webhook_jobs(&shard)[..] else {
-        panic!("one call for the second message");
+        panic!("expected one call for the second message");
     };
     assert_eq!(next.due_ms, NOON_MS);
     // The node crashes after acknowledging.

@@ -34,7 +34,7 @@ fn add_device(shard: &mut Shard, add: AddDevice) -> Result<u32, Code> {
     match shard.apply_one(Command::AddDevice(add)) {
         outcome::Outcome::Device(added) => Ok(added.device),
         outcome::Outcome::Rejected(error) => Err(error.code()),
-        other => panic!("not a device's outcome: {other:?}"),
+        other => panic!("expected a device outcome, got {other:?}"),
     }
 }
 
@@ -108,7 +108,7 @@ fn link_code_adds_one_device_and_notifies_others() {
     assert_eq!(
         shard.user("bob").devices[2].cursor_seq,
         1,
-        "not told of itself"
+        "the new device is not notified of itself"
     );
 }
 
@@ -235,14 +235,18 @@ fn removes_idle_devices_except_last_one() {
     assert_eq!(run(&mut shard), 0);
     shard.advance_days(21);
     assert_eq!(run(&mut shard), 1);
-    assert_eq!(names(&shard), ["laptop"], "seen last");
+    assert_eq!(
+        names(&shard),
+        ["laptop"],
+        "the most recently seen device remains"
+    );
     assert_eq!(shard.effects.closed_sessions.len(), 2);
     // The remaining device receives the notices.
     let removed = ["phone", "tv"].map(str::to_owned);
     let notified: Vec<_> = notices(&shard).into_iter().map(|notice| notice.2).collect();
     assert_eq!(notified, removed);
     shard.now_ms += 1000 * DAY_MS;
-    assert_eq!(run(&mut shard), 0, "one device needs no job");
+    assert_eq!(run(&mut shard), 0, "a single device needs no job");
 }
 
 /// The time gap represents an outage, the age of a restored backup, or a clock jump.
@@ -278,7 +282,11 @@ fn message_from_blocked_sender_stays_accepted_forever() {
         shard.send_one("alice", "bob", item(2)),
         Ok(Status::Accepted)
     );
-    assert_eq!(shard.seqs("bob"), [1, 2], "a message, and the block");
+    assert_eq!(
+        shard.seqs("bob"),
+        [1, 2],
+        "one message and the block notice"
+    );
     for _ in 0..2 {
         assert_eq!(shard.execute(block("alice", false)), Ok(false));
         assert_eq!(shard.user("bob").blocked, 0);

@@ -429,7 +429,11 @@ fn sender_gets_receipt_once_all_members_have_message() {
     ack_all(&mut shard, "carol");
     let delivered = [(Status::Delivered, 3, 3), (Status::Delivered, 5, 5)];
     assert_eq!(group_receipts(&shard, "alice"), delivered);
-    assert_eq!(group_receipts(&shard, "bob"), [], "Alice does not have it");
+    assert_eq!(
+        group_receipts(&shard, "bob"),
+        [],
+        "Alice has not received it"
+    );
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
         Ok(Status::Delivered)
@@ -590,7 +594,7 @@ fn one_stranger_cannot_exhaust_membership_limit() {
         memberships(shard, "bob").len() > before
     };
     let joined = (0..600).filter(|n| add(&mut shard, "dave", &format!("dave{n}")));
-    assert_eq!(joined.count(), 249, "half of what strangers may fill");
+    assert_eq!(joined.count(), 249, "half of the quota for strangers");
     assert!(add(&mut shard, "carol", "carol"));
     let list = SetContact {
         user: "bob".into(),
@@ -692,7 +696,7 @@ fn receipts_expire_after_30_days_even_in_idle_group() {
     shard.run_jobs();
     assert_eq!(remaining(&shard), [false, false]);
     let jobs = shard.reader().due_jobs(u64::MAX, None, 9).unwrap();
-    assert_eq!(jobs, [], "nothing is left to do");
+    assert_eq!(jobs, [], "no jobs remain");
 }
 
 /// Every command reports its fan-out to the members, so that its sender is charged for it.

@@ -26,7 +26,7 @@ fn apply_acks() {
     let before = shard.outbox().len();
     let acks = acks(2);
     count_instructions(|| shard.apply(acks));
-    assert_eq!(shard.outbox().len(), before + USERS, "one receipt for each");
+    assert_eq!(shard.outbox().len(), before + USERS, "one receipt per user");
 }
 
 /// Returns a shard whose users have each received a message, so that no table is empty.

@@ -1,10 +1,9 @@
 //! File metadata in the shard.
 
-use prost::Message as _;
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{AccountRow, ChangeMedia, DeviceName, Media, RunJob, Send, SendItem};
-use roost_proto::v1::{Code, File, Kind, Reference, Relation, Status};
+use roost_proto::v1::{Code, Kind, Reference, Relation, Status};
 
 use crate::testing::harness::*;
 
@@ -62,7 +61,7 @@ fn file_expires_after_ttl() {
     assert!(!exists(&shard));
     assert_eq!(shard.execute(complete()), Err(Code::NotFound));
     let account = shard.reader().account("alice").unwrap();
-    assert_eq!(account, AccountRow::default(), "nothing is left to do");
+    assert_eq!(account, AccountRow::default(), "no state remains");
 }
 
 /// Runs all due jobs, as the leader would.
@@ -161,17 +160,13 @@ fn deleting_message_deletes_its_file() {
     shard.drain_outbox();
     for (to, deleter) in [("bob", "alice"), ("group.a", "bob")] {
         assert_eq!(shard.execute(begin("a", 5)), Ok(false));
-        let file = File {
-            id: "a".into(),
-            ..File::default()
-        };
         let send = Send {
             from: "alice".into(),
             device: 1,
             to: to.into(),
             items: vec![SendItem {
                 kind: Kind::File.into(),
-                body: file.encode_to_vec().into(),
+                file_id: "a".into(),
                 ..item(1)
             }],
             ..Send::default()

@@ -241,7 +241,7 @@ impl Fixture {
                 return;
             }
         }
-        panic!("something is left with an empty outbox");
+        panic!("trims are still pending although the outbox is empty");
     }
 
     fn is_trimmed(&self) -> bool {
@@ -259,7 +259,10 @@ impl Fixture {
             let trim = Command::Trim(Trim { user });
             let mut steps = (0..TRIMS_MAX).map(|_| self.apply_one(trim.clone()));
             let more = outcome::Outcome::Done(Done { more: true });
-            assert!(steps.any(|outcome| outcome != more), "trimming never ends");
+            assert!(
+                steps.any(|outcome| outcome != more),
+                "trimming does not terminate"
+            );
         }
     }
 
@@ -278,7 +281,7 @@ impl Fixture {
                 Ok(())
             }
             outcome::Outcome::Rejected(error) => Err(error.code()),
-            other => panic!("neither done nor rejected: {other:?}"),
+            other => panic!("expected done or rejected, got {other:?}"),
         }
     }
 
@@ -427,7 +430,7 @@ impl Fixture {
                 Ok(ack.cursor.unwrap().seq)
             }
             outcome::Outcome::Rejected(error) => Err(error.code()),
-            other => panic!("not an ack's outcome: {other:?}"),
+            other => panic!("expected an ack outcome, got {other:?}"),
         };
         assert_eq!(actual, expected, "ack of {seq} by {user}/{device}");
     }
@@ -466,7 +469,7 @@ impl Fixture {
         let actual = match self.apply_one(add(user, device)) {
             outcome::Outcome::Device(added) => Ok((added.device, added.incarnation)),
             outcome::Outcome::Rejected(error) => Err(error.code()),
-            other => panic!("not a device's outcome: {other:?}"),
+            other => panic!("expected a device outcome, got {other:?}"),
         };
         assert_eq!(actual, expected);
     }
@@ -520,7 +523,7 @@ impl Fixture {
             ..Send::default()
         };
         let outcome::Outcome::Send(outcome) = self.apply_one(Command::Send(send.clone())) else {
-            panic!("not a send's outcome");
+            panic!("expected a send outcome");
         };
         let actual: Vec<_> = outcome.responses.iter().map(send_result).collect();
         assert_eq!(actual, expected, "{send:?}");
@@ -529,7 +532,7 @@ impl Fixture {
                 let entry_ref = (to.to_owned(), entry_ref.incarnation, entry_ref.seq);
                 let message = (from.to_owned(), device, response.id);
                 let first = self.assigned.entry(entry_ref).or_insert(message.clone());
-                assert_eq!(*first, message, "a place is given twice");
+                assert_eq!(*first, message, "message ref assigned twice");
             }
         }
     }
@@ -570,7 +573,7 @@ impl Fixture {
             for (.., seq) in self.lost.iter().filter(is_covered) {
                 let mut lost = receipt.lost.iter();
                 let is_listed = lost.any(|range| (range.first..=range.last).contains(seq));
-                assert!(is_listed, "the lost message {seq} is told as delivered");
+                assert!(is_listed, "lost message {seq} is reported as delivered");
             }
         }
         let items = items.into_iter().map(|(number, item)| InboundItem {
@@ -585,7 +588,7 @@ impl Fixture {
             let outcome::Outcome::Inbound(outcome) =
                 self.apply_one(Command::Inbound(inbound.clone()))
             else {
-                panic!("not an inbound's outcome");
+                panic!("expected an inbound outcome");
             };
             assert_eq!((outcome.number, outcome.dropped), (number, dropped));
         }
@@ -704,7 +707,7 @@ impl Fixture {
                 Key::Receipt(_, name, _) | Key::ReadMark(_, name, _) => {
                     assert!(!self.shard.user(name).removed);
                 }
-                Key::Trim(..) => panic!("nothing is left over at this size"),
+                Key::Trim(..) => panic!("no trim should be pending at this size"),
                 Key::QueueShare(_, name, from) => {
                     let share: QueueShare = value::decode("share", key, row.clone()).unwrap();
                     let secret = &self.shard.machine.secret;
@@ -752,7 +755,7 @@ fn record_receipt(receipts: &mut ReceiptStates, to: &str, receipt: &Receipt) {
                 state.expired.extend(range.first..=range.last);
             }
         }
-        other => panic!("no receipt: {other:?}"),
+        other => panic!("unexpected receipt status: {other:?}"),
     }
 }
 

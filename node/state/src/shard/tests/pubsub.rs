@@ -57,7 +57,7 @@ fn topic_retains_newest_items() {
         .unwrap()
         .unwrap()
         .options;
-    assert_eq!(options, Some(keep_two), "the options stay");
+    assert_eq!(options, Some(keep_two), "the options are unchanged");
     assert_eq!(shard.reader().topics("bob").unwrap(), ["keys", "rooms"]);
     assert_eq!(items(&shard, "keys"), ["k"]);
 }
@@ -96,7 +96,7 @@ fn enforces_byte_and_topic_limits() {
     assert_eq!(
         shard.execute(fill("one")),
         Ok(false),
-        "it replaces the item"
+        "replacing an item needs no extra space"
     );
     for number in 1..256 {
         let name = format!("topic-{number}");

@@ -86,7 +86,7 @@ fn device_gets_one_push_until_it_reconnects() {
     assert_eq!(wake.target.unwrap().token, "token");
     finish_job(&mut shard, id, 0, false);
     send_to_bob(&mut shard, 2, false);
-    assert_eq!(shard.effects.push_candidates, [], "one wake-up is enough");
+    assert_eq!(shard.effects.push_candidates, [], "one push is enough");
     assert_eq!(shard.ack("bob", 1, 2), Ok((2, false)));
     send_to_bob(&mut shard, 3, false);
     schedule_pushes(&mut shard);
@@ -156,19 +156,19 @@ fn urgent_message_triggers_new_push_with_rate_limit() {
     send_to_bob(&mut shard, 2, true);
     schedule_pushes(&mut shard);
     let urgent = due_pushes(&shard);
-    assert_eq!(urgent.len(), 1, "the call replaces the message's wake-up");
+    assert_eq!(urgent.len(), 1, "the call replaces the message's push");
     assert!(urgent[0].1.urgent);
     assert_eq!(urgent[0].1.expires_ms, NOON_MS + MINUTE_MS);
     send_to_bob(&mut shard, 3, true);
     assert_eq!(shard.effects.push_candidates, []);
     shard.now_ms += MINUTE_MS;
-    assert_eq!(due_pushes(&shard), [], "nobody calls any more");
+    assert_eq!(due_pushes(&shard), [], "the call has expired");
     let jobs = vec![urgent[0].0];
     assert_eq!(shard.execute(Command::RunJob(RunJob { jobs })), Ok(false));
     assert_eq!(
         shard.effects.push_candidates.len(),
         1,
-        "the first message still waits"
+        "the first message is still pending"
     );
     send_to_bob(&mut shard, 4, true);
     assert_eq!(shard.effects.push_candidates.len(), 1);

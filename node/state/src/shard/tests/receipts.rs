@@ -143,7 +143,7 @@ fn abandoned_device_does_not_delay_receipts() {
     assert_eq!(shard.execute(read("bob", 2, "alice", 3)), Ok(false));
     let read = ("alice".to_owned(), Status::Read, 3, vec![]);
     assert_eq!(pending_receipts(&shard), [delivered("alice", 3), read]);
-    assert_eq!(shard.seqs("bob"), [1, 2, 3], "kept for the phone");
+    assert_eq!(shard.seqs("bob"), [1, 2, 3], "retained for the phone");
 }
 
 /// Regression test, found by the simulation (seed 219): an ack response skipped an expired message,

@@ -148,7 +148,11 @@ fn group_message_is_redacted_in_all_queues() {
             .collect::<Vec<_>>()
     };
     assert_eq!(redacted("alice"), [6, 7]);
-    assert_eq!(redacted("carol"), [13, 15], "each behind a message of Dave");
+    assert_eq!(
+        redacted("carol"),
+        [13, 15],
+        "each follows a message from Dave"
+    );
     assert_eq!(queued_messages(&shard, "carol").last().unwrap().0, "eight");
 }
 
@@ -258,5 +262,5 @@ fn index_rows_are_deleted_with_their_entries() {
         let key = Key::decode(Column::State, &key).unwrap();
         key.kind_name().to_owned()
     });
-    assert!(!kinds.into_iter().any(|kind| kind == "place of a text"));
+    assert!(!kinds.into_iter().any(|kind| kind == "message index"));
 }

@@ -70,7 +70,7 @@ fn row_cache_does_not_affect_state() {
         peak_bytes = peak_bytes.max(next_cache.bytes());
         cache = next_cache;
     }
-    assert!(cache.bytes() < peak_bytes, "no table exceeded its bound");
+    assert!(cache.bytes() < peak_bytes, "no table exceeded its limit");
     for command in log {
         uncached.apply_one(command);
     }

@@ -40,7 +40,7 @@ fn pending_copies(shard: &Shard) -> Vec<MessageCopy> {
     let rows = shard.outbox_of(ShardId(0).copy_outbox()).into_iter();
     let copies = rows.map(|(_, item)| match item.content {
         Some(Content::Copy(copy)) => copy,
-        other => panic!("not a copy: {other:?}"),
+        other => panic!("expected a copy, got {other:?}"),
     });
     copies.collect()
 }
@@ -176,7 +176,7 @@ fn advancing_read_mark_notifies_other_devices_once() {
     assert_eq!(
         shard.user("alice").entries,
         0,
-        "the phone need not come back"
+        "the phone does not need to ack"
     );
 }
 
@@ -210,7 +210,11 @@ fn copies_are_not_kept_for_removed_devices() {
     assert_eq!(shard.execute(remove_device("alice", "laptop")), Ok(false));
     assert_eq!(shard.seqs("alice"), [0; 0]);
     shard.relay_outbox();
-    assert_eq!(shard.seqs("alice"), [0; 0], "it was still on its way");
+    assert_eq!(
+        shard.seqs("alice"),
+        [0; 0],
+        "the copy in transit is dropped too"
+    );
 }
 
 /// A recreated account may belong to someone else.

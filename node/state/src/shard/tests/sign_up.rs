@@ -73,7 +73,7 @@ fn device_result(outcome: outcome::Outcome) -> Result<u32, (Code, u64)> {
     match outcome {
         outcome::Outcome::Device(added) => Ok(added.device),
         outcome::Outcome::Rejected(error) => Err((error.code(), error.retry_after_ms)),
-        other => panic!("not a device's outcome: {other:?}"),
+        other => panic!("expected a device outcome, got {other:?}"),
     }
 }
 
@@ -83,7 +83,7 @@ fn request_pin(shard: &mut Shard, number: u8, network: u64) -> Result<(), u64> {
         outcome::Outcome::Rejected(error) if error.code() == Code::TooManyRequests => {
             Err(error.retry_after_ms)
         }
-        other => panic!("neither done nor too many: {other:?}"),
+        other => panic!("expected done or TOO_MANY_REQUESTS, got {other:?}"),
     }
 }
 
@@ -138,7 +138,7 @@ fn sms_requests_back_off_per_network_and_leave_quota_for_others() {
         assert_eq!(
             request_pin(&mut shard, number, 1),
             Ok(()),
-            "the same request again"
+            "retry of the same request"
         );
         assert_eq!(request_pin(&mut shard, 99, 1), Err(delay_ms));
         assert_eq!(shard.rows(), rows);
@@ -177,12 +177,12 @@ fn wrong_pin_counts_once_and_five_invalidate_request() {
     assert_eq!(
         register(&mut shard, with_correct_pin(2, 1)),
         Ok(1),
-        "the answer was lost"
+        "retry after a lost response"
     );
     assert_eq!(
         register(&mut shard, with_correct_pin(2, 2)),
         expired,
-        "used once"
+        "a PIN is single-use"
     );
     assert_eq!(shard.reader().applied().unwrap().accounts, 1);
 }
@@ -196,7 +196,7 @@ fn pin_expires_after_ten_minutes() {
     assert_eq!(response, Err((Code::PinExpired, 0)));
     assert_eq!(jobs(&shard).len(), 2);
     shard.run_jobs();
-    assert_eq!(jobs(&shard).len(), 1, "a PIN that has expired is not sent");
+    assert_eq!(jobs(&shard).len(), 1, "an expired PIN is not sent");
 }
 
 #[test]
@@ -339,7 +339,10 @@ fn first_lock_notifies_devices_and_activates_after_one_week() {
         assert_eq!(register(&mut shard, with_correct_pin(1, 9)), response);
         if response.is_ok() {
             let account = shard.reader().account(PHONE).unwrap();
-            assert!(account.lock_hash.is_empty(), "the stranger's lock is gone");
+            assert!(
+                account.lock_hash.is_empty(),
+                "the stranger's lock is removed"
+            );
         }
     }
 }
@@ -429,7 +432,7 @@ fn sign_up_state_is_deleted_one_day_after_last_request() {
     assert_eq!(request_pin(&mut shard, 2, 1), Ok(()));
     shard.now_ms += DAY_MS / 2;
     shard.run_jobs();
-    assert_eq!(jobs(&shard).len(), 1, "the younger request still counts");
+    assert_eq!(jobs(&shard).len(), 1, "the newer request still counts");
     shard.now_ms += DAY_MS / 2;
     shard.run_jobs();
     let rows = shard.rows();
@@ -457,7 +460,7 @@ fn sms_is_retried_until_pin_expires() {
     }
     let (retry, _) = jobs(&shard)[0];
     assert_eq!(shard.execute(finish(retry, PIN_TTL_MS)), Ok(false));
-    assert_eq!(jobs(&shard).len(), 1, "only the number's cleanup is left");
+    assert_eq!(jobs(&shard).len(), 1, "only the cleanup job remains");
     let (cleanup, _) = jobs(&shard)[0];
     assert_eq!(shard.execute(finish(cleanup, 0)), Err(Code::Invalid));
 }

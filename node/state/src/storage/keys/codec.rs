@@ -86,7 +86,7 @@ impl<'a> Key<'a> {
             Self::Replica(_) => "replica record",
             Self::ClusterCache => "cached cluster state",
             Self::SyncMark => "sync mark",
-            Self::DeletedRange(..) => "note of a deletion",
+            Self::DeletedRange(..) => "deleted range",
             Self::Vote(_) => "vote",
             Self::Purged(_) => "purge marker",
             Self::LogEntry(..) => "log entry",
@@ -95,9 +95,9 @@ impl<'a> Key<'a> {
             Self::User(..) => "user",
             Self::Entry(..) => "queue entry",
             Self::Expiry(..) => "expiry row",
-            Self::DedupEntry(..) => "remembered id",
+            Self::DedupEntry(..) => "dedup entry",
             Self::Sender(..) => "sender",
-            Self::DedupUsage(..) => "sender use",
+            Self::DedupUsage(..) => "dedup usage",
             Self::ReadMark(..) => "read mark",
             Self::Receipt(..) => "receipt",
             Self::ReceiptIndex(..) => "receipt index",
@@ -121,13 +121,13 @@ impl<'a> Key<'a> {
             Self::Item(..) => "published item",
             Self::Group(..) => "group",
             Self::Member(..) => "member",
-            Self::GroupReceipts(..) => "ticks",
+            Self::GroupReceipts(..) => "group receipts",
             Self::Membership(..) => "membership",
             Self::Media(..) => "media",
-            Self::MessageIndex(..) => "place of a text",
+            Self::MessageIndex(..) => "message index",
             Self::InviterShare(..) => "inviter's share",
-            Self::SentFile(..) => "file of a message",
-            Self::MessageId(..) => "id for a webhook",
+            Self::SentFile(..) => "sent file",
+            Self::MessageId(..) => "webhook message id",
         }
     }
 
@@ -371,9 +371,9 @@ impl<'a> Key<'a> {
 
 fn column_key_name(column: Column) -> &'static str {
     match column {
-        Column::Node => "key of the node column",
-        Column::Log => "key of the log column",
-        Column::State => "key of the state column",
+        Column::Node => "key in the node column",
+        Column::Log => "key in the log column",
+        Column::State => "key in the state column",
     }
 }
 
@@ -438,7 +438,7 @@ impl Writer {
     /// Appends a NUL-terminated string. Identifiers are validated on input, because one with a NUL
     /// byte could produce another identifier's key.
     pub(super) fn text(mut self, text: &str) -> Self {
-        debug_assert!(!text.contains('\0'), "identifiers hold no NUL");
+        debug_assert!(!text.contains('\0'), "identifiers must not contain NUL");
         self.0.extend_from_slice(text.as_bytes());
         self.u8(0)
     }
@@ -459,7 +459,7 @@ impl Writer {
 
     fn status(self, status: Status) -> Self {
         let number = u8::try_from(i32::from(status));
-        self.u8(number.expect("the statuses of the wire are numbered below 256"))
+        self.u8(number.expect("status numbers are below 256"))
     }
 
     pub(super) fn finish(self) -> Bytes {

@@ -147,7 +147,7 @@ pub enum Key<'a> {
     /// State, `R G 30 group number`: `storage.MemberRow`. While the user is a member.
     Member(Home, &'a str, u64),
     /// State, `R G 31 group seq`: `storage.GroupReceipts`. For 30 days, and at most
-    /// [`TICKS_MAX`](crate::shard::groups::group_receipts::TRACKED_MESSAGES_MAX) per group.
+    /// [`TRACKED_MESSAGES_MAX`](crate::shard::groups::group_receipts::TRACKED_MESSAGES_MAX) per group.
     GroupReceipts(Home, &'a str, u64),
     /// State, `R G 32 user group`: `storage.MembershipRow`. While the user is a member.
     Membership(Home, &'a str, &'a str),

@@ -59,11 +59,13 @@ fn layouts_are_frozen() {
         ),
         (
             Key::DedupEntry(h, dedup),
-            "0000000000000102 00000003 06 00000007 73000000000000000000000000000000 00000004 05 72000000000000000000000000000000 6900",
+            "0000000000000102 00000003 06 00000007 73000000000000000000000000000000 00000004 05 \
+             72000000000000000000000000000000 6900",
         ),
         (
             Key::Sender(h, hash("r"), hash("s"), DeviceId(4)),
-            "0000000000000102 00000003 07 72000000000000000000000000000000 73000000000000000000000000000000 00000004",
+            "0000000000000102 00000003 07 72000000000000000000000000000000 \
+             73000000000000000000000000000000 00000004",
         ),
         (
             Key::DedupUsage(h, hash("s"), DeviceId(4)),
@@ -87,7 +89,8 @@ fn layouts_are_frozen() {
         ),
         (
             Key::OutboxIndex(h, ShardId(5), hash("t"), hash("p"), Status::Expired),
-            "0000000000000102 00000003 0d 00000005 74000000000000000000000000000000 70000000000000000000000000000000 04",
+            "0000000000000102 00000003 0d 00000005 74000000000000000000000000000000 \
+             70000000000000000000000000000000 04",
         ),
         (
             Key::OutboxHead(h, ShardId(5)),
@@ -156,7 +159,8 @@ fn layouts_are_frozen() {
         ),
         (
             Key::MessageIndex(h, "u", hash("c"), 9, true),
-            "0000000000000102 00000003 22 7500 63000000000000000000000000000000 0000000000000009 01",
+            "0000000000000102 00000003 22 7500 63000000000000000000000000000000 0000000000000009 \
+             01",
         ),
         (
             Key::InviterShare(h, "u", hash("i")),
@@ -168,16 +172,17 @@ fn layouts_are_frozen() {
         ),
         (
             Key::MessageId(h, "u", 1, hash("c"), 9),
-            "0000000000000102 00000003 26 7500 0000000000000001 63000000000000000000000000000000 0000000000000009",
+            "0000000000000102 00000003 26 7500 0000000000000001 63000000000000000000000000000000 \
+             0000000000000009",
         ),
         (Key::Lookups(h, "u"), "0000000000000102 00000003 25 7500"),
     ];
     for (key, hex) in &golden {
-        assert_eq!(to_hex(&key.encode()), hex.replace(' ', ""), "{key:?}");
+        assert_eq!(hex::encode(key.encode()), hex.replace(' ', ""), "{key:?}");
         assert_eq!(Key::decode(key.column(), &key.encode()).unwrap(), *key);
     }
     let kinds: BTreeSet<&str> = golden.iter().map(|(key, _)| key.kind_name()).collect();
-    assert_eq!(kinds.len(), golden.len(), "each kind has a name of its own");
+    assert_eq!(kinds.len(), golden.len(), "each kind has a unique name");
 }
 
 #[test]
@@ -518,8 +523,4 @@ proptest! {
             }
         }
     }
-}
-
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

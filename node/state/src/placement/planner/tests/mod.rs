@@ -266,7 +266,7 @@ impl TestCluster {
             assert_eq!(
                 nodes.len(),
                 shard.replicas.len(),
-                "two copies on a node: {self:?}"
+                "two replicas on one node: {self:?}"
             );
             let is_departing = |node: &NodeId| {
                 matches!(
@@ -479,7 +479,7 @@ proptest! {
         let nodes = initial_nodes.map(|(at, number)| node(number, zone(at))).collect();
         let mut cluster = TestCluster::bootstrap(nodes, 1 << shards, copies);
         cluster.moves_per_node = moves_per_node;
-        prop_assert!(!cluster.clone().step(), "a new cluster is settled: {cluster:?}");
+        prop_assert!(!cluster.clone().step(), "a new cluster must already be converged: {cluster:?}");
         for event in events {
             let nodes = cluster.nodes.len();
             match event {
@@ -681,7 +681,11 @@ fn cancels_moves_to_down_node() {
             .all(|planned| planned.to == id(6))
     );
     (cluster.nodes[5].accepts_replicas, cluster.nodes[5].liveness) = (false, Liveness::Suspect);
-    assert_eq!(next_cancellations(&cluster.input()), [], "it restarts");
+    assert_eq!(
+        next_cancellations(&cluster.input()),
+        [],
+        "the node may be restarting"
+    );
     cluster.nodes[5].liveness = Liveness::Down;
     assert_eq!(next_cancellations(&cluster.input()), cluster.active_moves);
     cluster.set_state(1, AdminState::Leaving);

@@ -50,8 +50,9 @@ fn converge_incrementally(cluster: &mut TestCluster, label: &str) -> usize {
         load_range(cluster, |position| position == 0),
     );
     println!(
-        "{label}: {moves} moves in {calls} steps, the longest call {longest:?}; {leaders} leaders in {leader_calls} steps; \
-         replicas a node {loads:?}, leaders a node {leader_counts:?}"
+        "{label}: {moves} moves in {calls} steps, longest call {longest:?}; {leaders} leader \
+         changes in {leader_calls} steps; replicas per node {loads:?}, leaders per node \
+         {leader_counts:?}"
     );
     assert!(loads.1 - loads.0 <= 2 && leader_counts.1 - leader_counts.0 <= 1);
     for shard in &cluster.shards {
@@ -117,7 +118,7 @@ fn remove_nodes(
 /// A 1,000-node cluster stays balanced and safe through every change, with almost no unnecessary
 /// moves.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long without optimisation")]
+#[cfg_attr(debug_assertions, ignore = "slow without optimizations")]
 fn thousand_nodes_rebalance_with_few_extra_moves() {
     let zone = |number: u32| format!("zone-{}", number % ZONES);
     let nodes = (1..=1_000)
@@ -125,7 +126,7 @@ fn thousand_nodes_rebalance_with_few_extra_moves() {
         .collect();
     let start = Instant::now();
     let mut cluster = TestCluster::bootstrap(nodes, 16_384, 3);
-    println!("founded in {:?}", start.elapsed());
+    println!("bootstrapped in {:?}", start.elapsed());
     converge_incrementally(&mut cluster, "1,000 nodes in 10 zones");
     remove_nodes(&mut cluster, "a node is lost", AdminState::Lost, |node| {
         node.id == id(500)
