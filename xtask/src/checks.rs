@@ -1,4 +1,4 @@
-//! All CI checks, ordered so that cheap failures come first.
+//! `test`: the CI checks. [`CHECKS`] drives selection, execution order and the help text.
 //!
 //! The checks can run on any machine. They all compile the whole workspace in one profile, so they
 //! share build artifacts. A failed check does not stop later ones, but tests are skipped if the
@@ -6,18 +6,21 @@
 
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
 use crate::packages::{
-    ensure_browser, ensure_javascript, ensure_openssl, ensure_prometheus, ensure_proxies,
-    ensure_python, ensure_strace, ensure_xmpp_clients, is_root, path_with_node,
+    ensure_browser, ensure_openssl, ensure_prometheus, ensure_proxies, ensure_python,
+    ensure_strace, ensure_xmpp_clients, is_root, path_with_node,
 };
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, format_command, output, run};
-use crate::{chaos, dependencies, docs, fuzz, help, instruction_counts, next_level, rocksdb, web};
+use crate::{
+    chaos, dependencies, docs, fuzz, help, instruction_counts, next_level, packages, rocksdb,
+    tools, web,
+};
 
 /// The package whose tests spawn processes. Its directory has the same name.
 const PROCESS_TESTS: &str = "chaos-tests";
@@ -29,6 +32,8 @@ const ROOT_TESTS: &str = "root";
 /// Name prefixes of the node tests that run as separate checks.
 const SIMULATION: &str = "simulation::";
 const MUTATION_TESTS: &str = "mutation_tests::";
+/// The simulation test that runs one random fault schedule per seed.
+const SEEDED_SIMULATION: &str = "simulation::every_seed_upholds_all_guarantees";
 
 /// Scenarios that together cover every fault. A test next to the scenarios enforces this.
 const ALL_FAULTS: &str = "smoke,wan,kill-half,kill-minority+pair+triple,accounts,backup-restore+mixed-versions,membership";
@@ -43,71 +48,302 @@ const FUZZ_SECONDS: u64 = 30;
 /// Environment variable with the seed of randomized tests. `.cargo/config.toml` sets the default.
 const SEED_VARIABLE: &str = "PROPTEST_RNG_SEED";
 
+/// Name of the check that [`Needs::Build`] refers to.
+const BUILD: &str = "build";
+
+/// All checks, ordered so that cheap failures come first.
+const CHECKS: &[Check] = &[
+    Check {
+        name: "format",
+        description: "Rust formatting",
+        mode: Some(Mode::Quick),
+        needs: Needs::Sources,
+        run: |workspace, _| run(workspace.cargo().args(["fmt", "--all", "--check"])).map(passed),
+    },
+    Check {
+        name: "dependencies",
+        description: "Licenses, duplicate versions, unused dependencies and features",
+        mode: Some(Mode::Default),
+        needs: Needs::Sources,
+        run: |workspace, _| dependencies::audit(workspace).map(passed),
+    },
+    Check {
+        name: "advisories",
+        description: "Security advisories and yanked crates; needs internet access",
+        mode: None,
+        needs: Needs::Sources,
+        run: |workspace, _| dependencies::advisories(workspace).map(passed),
+    },
+    Check {
+        name: "workflow",
+        description: "GitHub Actions workflow, with actionlint",
+        mode: Some(Mode::Full),
+        needs: Needs::Sources,
+        run: workflow,
+    },
+    Check {
+        name: "next-level",
+        description: "The example format change still applies",
+        mode: Some(Mode::Default),
+        needs: Needs::Sources,
+        run: |workspace, _| next_level::check(workspace).map(passed),
+    },
+    Check {
+        name: "lints",
+        description: "Clippy, with warnings as errors",
+        mode: Some(Mode::Default),
+        needs: Needs::RocksDb,
+        run: |workspace, _| lints(workspace).map(passed),
+    },
+    Check {
+        name: BUILD,
+        description: "All binaries and tests compile",
+        mode: Some(Mode::Quick),
+        needs: Needs::RocksDb,
+        run: |workspace, _| build(workspace).map(passed),
+    },
+    Check {
+        name: "unit",
+        description: "Unit and property tests",
+        mode: Some(Mode::Quick),
+        needs: Needs::Build,
+        run: |workspace, plan| unit_tests(workspace, plan.seed).map(passed),
+    },
+    Check {
+        name: "web",
+        description: "Biome, type checks and tests of the TypeScript SDK and web app",
+        mode: Some(Mode::Default),
+        needs: Needs::Sources,
+        run: |workspace, _| web::test(workspace).map(passed),
+    },
+    Check {
+        name: "counts",
+        description: "Instruction counts of hot paths",
+        mode: Some(Mode::Default),
+        needs: Needs::Build,
+        run: |workspace, _| instruction_counts::check(workspace).map(passed),
+    },
+    Check {
+        name: "help",
+        description: "Help texts in xtask/help match the binaries",
+        mode: Some(Mode::Default),
+        needs: Needs::Build,
+        run: |workspace, _| help::check(workspace).map(passed),
+    },
+    Check {
+        name: "docs",
+        description: "Links and commands in the documentation",
+        mode: Some(Mode::Default),
+        needs: Needs::Build,
+        run: |workspace, _| docs::check(workspace).map(passed),
+    },
+    Check {
+        name: "doctests",
+        description: "Examples in the API documentation",
+        mode: Some(Mode::Default),
+        needs: Needs::Build,
+        run: |workspace, _| documentation_tests(workspace).map(passed),
+    },
+    Check {
+        name: "simulation",
+        description: "Deterministic simulation of a cluster",
+        mode: Some(Mode::Quick),
+        needs: Needs::Build,
+        run: |workspace, plan| simulation(workspace, plan).map(passed),
+    },
+    Check {
+        name: "mutation",
+        description: "The simulation detects deliberate bugs",
+        mode: Some(Mode::Default),
+        needs: Needs::Build,
+        run: |workspace, _| node_tests(workspace, MUTATION_TESTS, &[]).map(passed),
+    },
+    Check {
+        name: "process",
+        description: "End-to-end tests with real node processes",
+        mode: Some(Mode::Default),
+        needs: Needs::Build,
+        run: |workspace, plan| process_tests(workspace, plan.seed).map(passed),
+    },
+    Check {
+        name: "chaos",
+        description: "Fault injection into a cluster under load",
+        mode: Some(Mode::Default),
+        needs: Needs::Build,
+        run: chaos_tests,
+    },
+    Check {
+        name: "fuzz",
+        description: "Coverage-guided fuzzing of the decoders",
+        mode: Some(Mode::Full),
+        needs: Needs::RocksDb,
+        run: |workspace, _| fuzz::run_all(workspace, FUZZ_SECONDS).map(passed),
+    },
+];
+
+/// The checks that a command line selects, and how thoroughly to run them.
+pub(crate) struct Plan {
+    checks: Vec<&'static Check>,
+    mode: Mode,
+    /// Seed of the randomized tests. Only a full run has one.
+    seed: Option<u64>,
+}
+
+struct Check {
+    name: &'static str,
+    description: &'static str,
+    /// The least thorough mode that includes the check, or `None` if it only runs when named.
+    mode: Option<Mode>,
+    needs: Needs,
+    run: fn(&Workspace, &Plan) -> Result<Outcome>,
+}
+
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Mode {
+    Quick,
+    Default,
+    Full,
+}
+
+/// Prerequisites of a check. Each includes the previous one.
+#[derive(Clone, Copy, PartialEq)]
+enum Needs {
+    Sources,
+    /// The C++ toolchain and the RocksDB library.
+    RocksDb,
+    /// A successful [`BUILD`] check.
+    Build,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Outcome {
+    Passed,
+    Failed,
+    Skipped,
+}
+
 struct CheckResult {
     name: &'static str,
     elapsed: Duration,
-    passed: bool,
+    outcome: Outcome,
 }
 
-/// Runs all checks, prints a summary, and returns whether all passed.
-///
-/// # Errors
-///
-/// Fails if the checkout cannot be read. A failed check is not an error.
-pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
-    // A plain `cargo build` before the first xtask run may already have compiled RocksDB.
-    let rocksdb_builds = rocksdb::completed_builds(&workspace.target).len();
-    let seed = full.then(random_seed);
-    print_seed(seed);
-    let mut results = vec![
-        check("format", || {
-            run(workspace.cargo().args(["fmt", "--all", "--check"]))
-        }),
-        check("dependencies", || dependencies::audit(workspace)),
-        check("format change example", || next_level::check(workspace)),
-        check("lints", || lints(workspace)),
-    ];
-    let build = check("build", || build(workspace));
-    let built = build.passed;
-    results.push(build);
-    if built {
-        let processes = integration_tests(&workspace.root.join(PROCESS_TESTS))?;
-        let others = other_integration_tests(workspace)?;
-        results.push(check("unit and property tests", || {
-            unit_tests(workspace, &others, seed)
-        }));
-        results.push(check("web", || web::test(workspace)));
-        results.push(check("instruction counts", || {
-            instruction_counts::check(workspace)
-        }));
-        results.push(check("help", || help::check(workspace)));
-        results.push(check("documentation", || docs::check(workspace)));
-        results.push(check("documentation tests", || {
-            documentation_tests(workspace)
-        }));
-        results.push(check("simulation", || simulation(workspace, seed)));
-        results.push(check("mutation tests", || {
-            node_tests(workspace, MUTATION_TESTS, &[])
-        }));
-        results.push(check("process tests", || {
-            process_tests(workspace, processes, seed)
-        }));
-        results.push(check("chaos", || chaos_tests(workspace, full)));
-        if full {
-            results.push(check("fuzzing", || fuzz::run_all(workspace, FUZZ_SECONDS)));
+impl Plan {
+    /// Parses the arguments of `cargo xtask test`.
+    ///
+    /// # Errors
+    ///
+    /// Fails on conflicting options or an unknown argument. The latter lists the valid names.
+    pub(crate) fn parse(args: &[&str]) -> Result<Self> {
+        let (options, names): (Vec<&str>, Vec<&str>) =
+            args.iter().partition(|arg| arg.starts_with('-'));
+        let mode = match options.as_slice() {
+            [] => Mode::Default,
+            ["--quick"] => Mode::Quick,
+            ["--full"] => Mode::Full,
+            _ => anyhow::bail!(
+                "expected either --quick or --full, got {}",
+                options.join(" ")
+            ),
+        };
+        let valid: Vec<&str> = CHECKS.iter().map(|check| check.name).collect();
+        if let Some(name) = names.iter().find(|name| !valid.contains(name)) {
+            anyhow::bail!("unknown check `{name}`; valid names: {}", valid.join(", "));
         }
+        let is_selected = |check: &Check| match names.as_slice() {
+            [] => check.mode.is_some_and(|least| least <= mode),
+            names => names.contains(&check.name),
+        };
+        let needs_build = CHECKS
+            .iter()
+            .any(|check| is_selected(check) && check.needs == Needs::Build);
+        let checks = CHECKS
+            .iter()
+            .filter(|check| is_selected(check) || (needs_build && check.name == BUILD));
+        Ok(Self {
+            checks: checks.collect(),
+            mode,
+            seed: (mode == Mode::Full).then(random_seed),
+        })
     }
-    results.push(check("RocksDB compiled once", || {
-        let compiled = rocksdb::completed_builds(&workspace.target).len();
-        anyhow::ensure!(
-            compiled <= rocksdb_builds,
-            "RocksDB was recompiled: check that .cargo/config.toml includes .cargo/rocksdb.toml"
-        );
-        Ok(())
-    }));
-    print_summary(&results);
-    print_seed(seed);
-    Ok(results.iter().all(|check| check.passed))
+
+    /// Runs the checks, prints a summary, and returns whether none failed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the build prerequisites cannot be installed. A failed check is not an error.
+    pub(crate) fn run(&self, workspace: &Workspace) -> Result<bool> {
+        let compiles = self
+            .checks
+            .iter()
+            .any(|check| check.needs != Needs::Sources);
+        if compiles {
+            packages::ensure()?;
+            rocksdb::ensure(workspace)?;
+        }
+        // A plain `cargo build` before the first xtask run may already have compiled RocksDB.
+        let rocksdb_builds = rocksdb::completed_builds(&workspace.target).len();
+        print_seed(self.seed);
+        let mut results = Vec::new();
+        let mut build_failed = false;
+        for check in &self.checks {
+            let result = measure(check.name, || {
+                if build_failed && check.needs == Needs::Build {
+                    return Ok(skipped("the build failed"));
+                }
+                (check.run)(workspace, self)
+            });
+            build_failed |= check.name == BUILD && result.outcome == Outcome::Failed;
+            results.push(result);
+        }
+        if compiles {
+            results.push(measure("RocksDB compiled once", || {
+                anyhow::ensure!(
+                    rocksdb::completed_builds(&workspace.target).len() <= rocksdb_builds,
+                    "RocksDB was recompiled: check that .cargo/config.toml includes \
+                     .cargo/rocksdb.toml"
+                );
+                Ok(Outcome::Passed)
+            }));
+        }
+        print_summary(&results);
+        print_seed(self.seed);
+        Ok(results.iter().all(|check| check.outcome != Outcome::Failed))
+    }
+}
+
+/// Returns the text of `cargo xtask test --help`.
+pub(crate) fn help() -> String {
+    let mut text = "\
+Usage: cargo xtask test [--quick | --full] [NAME...]
+
+Runs the CI checks. With names, runs only those checks and builds what they need.
+
+Options:
+  --quick  Run only the quick checks, with a few simulation seeds
+  --full   Add the full checks, slow tests and random seeds
+
+Checks (each mode includes the previous ones: quick, default, full):"
+        .to_owned();
+    for check in CHECKS {
+        let mode = match check.mode {
+            Some(Mode::Quick) => "quick",
+            Some(Mode::Default) => "default",
+            Some(Mode::Full) => "full",
+            None => "by name",
+        };
+        text += &format!("\n  {:<14}{mode:<9}{}", check.name, check.description);
+    }
+    text
+}
+
+fn passed((): ()) -> Outcome {
+    Outcome::Passed
+}
+
+fn skipped(reason: &str) -> Outcome {
+    println!("did not run: {reason}");
+    Outcome::Skipped
 }
 
 /// Returns a 32-bit seed, so that tests can add offsets to it without overflow.
@@ -121,29 +357,32 @@ fn print_seed(seed: Option<u64>) {
     }
 }
 
-fn check(name: &'static str, body: impl FnOnce() -> Result<()>) -> CheckResult {
+fn measure(name: &'static str, body: impl FnOnce() -> Result<Outcome>) -> CheckResult {
     println!("\n== {name}");
     let start = Instant::now();
-    let result = body();
-    let elapsed = start.elapsed();
-    if let Err(error) = &result {
+    let outcome = body().unwrap_or_else(|error| {
         println!("{error:#}");
-    }
-    let passed = result.is_ok();
+        Outcome::Failed
+    });
+    let elapsed = start.elapsed();
     println!(
         "== {name}: {} in {}",
-        verdict(passed),
+        verdict(outcome),
         format_duration(elapsed)
     );
     CheckResult {
         name,
         elapsed,
-        passed,
+        outcome,
     }
 }
 
-fn verdict(passed: bool) -> &'static str {
-    if passed { "passed" } else { "FAILED" }
+fn verdict(outcome: Outcome) -> &'static str {
+    match outcome {
+        Outcome::Passed => "passed",
+        Outcome::Failed => "FAILED",
+        Outcome::Skipped => "skipped",
+    }
 }
 
 fn print_summary(results: &[CheckResult]) {
@@ -151,12 +390,12 @@ fn print_summary(results: &[CheckResult]) {
     for CheckResult {
         name,
         elapsed,
-        passed,
+        outcome,
     } in results
     {
         println!(
-            "{}  {name}, {}",
-            verdict(*passed),
+            "{:<8} {name}, {}",
+            verdict(*outcome),
             format_duration(*elapsed)
         );
     }
@@ -169,6 +408,15 @@ fn format_duration(duration: Duration) -> String {
     match (duration.as_secs() / 60, duration.as_secs() % 60) {
         (0, _) => format!("{:.1} s", duration.as_secs_f64()),
         (minutes, seconds) => format!("{minutes} min {seconds:02} s"),
+    }
+}
+
+fn workflow(workspace: &Workspace, _: &Plan) -> Result<Outcome> {
+    match tools::actionlint(workspace) {
+        Some(mut actionlint) => run(&mut actionlint).map(passed),
+        None => Ok(skipped(
+            "actionlint is not available; install it or micromamba",
+        )),
     }
 }
 
@@ -192,11 +440,19 @@ fn build(workspace: &Workspace) -> Result<()> {
     run(build.args(["--profile", PROFILE, "--all-targets"]))
 }
 
-fn unit_tests(workspace: &Workspace, integration: &[String], seed: Option<u64>) -> Result<()> {
-    let mut tests = tests(workspace);
-    tests.envs(seed.map(|seed| (SEED_VARIABLE, seed.to_string())));
-    select_suites(tests.args(["--lib", "--bins"]), integration);
-    run(tests.args(["--", "--skip", SIMULATION, "--skip", MUTATION_TESTS]))
+/// Runs the unit tests, and the integration tests that no other check covers.
+fn unit_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
+    let tests = || {
+        let mut tests = tests(workspace);
+        tests.envs(seed.map(|seed| (SEED_VARIABLE, seed.to_string())));
+        tests
+    };
+    // `--skip` matches substrings, so it must not apply to unit tests: the placement planner also
+    // has a `simulation` module.
+    let unit = run(tests().args(["--lib", "--bins"]));
+    let suites = other_integration_tests(&workspace.root)?;
+    let skips = ["--", "--skip", SIMULATION, "--skip", MUTATION_TESTS];
+    unit.and(run(select_suites(&mut tests(), &suites).args(skips)))
 }
 
 fn documentation_tests(workspace: &Workspace) -> Result<()> {
@@ -205,13 +461,20 @@ fn documentation_tests(workspace: &Workspace) -> Result<()> {
     run(tests.args(["--profile", PROFILE, "--doc"]))
 }
 
-/// Runs 300 fixed seeds or, in a full run, 1,000 seeds starting at the random seed.
-fn simulation(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
-    let (first, last) = seed.map_or((1, 300), |seed| (seed, seed + 999));
+/// Runs 300 fixed seeds or, in a full run, 1,000 seeds starting at the random seed. A quick run has
+/// 10 seeds and omits the scripted scenarios.
+fn simulation(workspace: &Workspace, plan: &Plan) -> Result<()> {
+    let first = plan.seed.unwrap_or(1);
+    let (filter, count) = match plan.mode {
+        Mode::Quick => (SEEDED_SIMULATION, 10),
+        Mode::Default => (SIMULATION, 300),
+        Mode::Full => (SIMULATION, 1_000),
+    };
+    let last = first + count - 1;
     let seeds = format!("{first}-{last}");
     println!("seeds {seeds}");
     let seeds = ("ROOST_SIMULATION_SEEDS", seeds.as_str());
-    node_tests(workspace, SIMULATION, &[seeds])
+    node_tests(workspace, filter, &[seeds])
 }
 
 /// Runs the node tests that match `filter` serially and shows their output, because they spawn
@@ -235,14 +498,10 @@ fn node_tests(workspace: &Workspace, filter: &str, variables: &[(&str, &str)]) -
 
 /// Runs the process tests. Fails if there are none, so that a missing suite does not look like a
 /// pass. Only a full run has a `seed`.
-fn process_tests(
-    workspace: &Workspace,
-    mut integration: Vec<String>,
-    seed: Option<u64>,
-) -> Result<()> {
+fn process_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
+    let mut integration = integration_tests(&workspace.root.join(PROCESS_TESTS))?;
     integration.retain(|name| can_run(name, seed.is_some(), is_root()));
     ensure_python()?;
-    ensure_javascript()?;
     ensure_browser()?;
     ensure_xmpp_clients()?;
     ensure_openssl()?;
@@ -265,10 +524,9 @@ fn process_tests(
 
 /// Runs every fault with a fixed seed. A full run repeats them for longer with another seed, and
 /// adds an upgrade that changes formats. Without root, only the faults that do not require it run.
-fn chaos_tests(workspace: &Workspace, full: bool) -> Result<()> {
+fn chaos_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     if !chaos::has_network_namespaces() {
-        println!("skipped: network namespaces require root on this system; run as root");
-        return Ok(());
+        return Ok(skipped("network namespaces require root on this system"));
     }
     let run_scenarios = |scenarios, seed, hold| {
         let args = ["--scenario", scenarios, "--seed", seed, "--hold", hold];
@@ -276,15 +534,14 @@ fn chaos_tests(workspace: &Workspace, full: bool) -> Result<()> {
     };
     if !is_root() {
         println!("skipped: faults that mount disks or limit memory; run as root");
-        return run_scenarios(ROOTLESS_FAULTS, "1", "2");
+        return run_scenarios(ROOTLESS_FAULTS, "1", "2").map(passed);
     }
     run_scenarios(ALL_FAULTS, "1", "2")?;
-    if full {
+    if plan.mode == Mode::Full {
         run_scenarios(ALL_FAULTS, "2", "6")?;
-        chaos::upgrade(workspace, &["--seed", "3"])
-    } else {
-        Ok(())
+        chaos::upgrade(workspace, &["--seed", "3"])?;
     }
+    Ok(Outcome::Passed)
 }
 
 /// Returns whether a suite can run. A skipped suite is reported and never counts as passed.
@@ -342,15 +599,28 @@ fn workspace_command(workspace: &Workspace, command: &str) -> Command {
     cargo
 }
 
-/// Returns the integration tests of all other packages.
-fn other_integration_tests(workspace: &Workspace) -> Result<Vec<String>> {
+/// Returns the integration tests of all workspace members except [`PROCESS_TESTS`].
+fn other_integration_tests(root: &Path) -> Result<Vec<String>> {
     let mut names = Vec::new();
-    for package in directories(&workspace.root)? {
-        if package != PROCESS_TESTS && workspace.root.join(&package).join("Cargo.toml").exists() {
-            names.extend(integration_tests(&workspace.root.join(package))?);
+    for package in members(root)? {
+        if package != root.join(PROCESS_TESTS) {
+            names.extend(integration_tests(&package)?);
         }
     }
+    names.sort();
+    names.dedup();
     Ok(names)
+}
+
+/// Returns the directories of the workspace members, which the manifest must list without globs.
+fn members(root: &Path) -> Result<Vec<PathBuf>> {
+    let manifest = fs::read_to_string(root.join("Cargo.toml")).context("cannot read Cargo.toml")?;
+    let (list, _) = manifest
+        .split_once("\nmembers = [")
+        .and_then(|(_, rest)| rest.split_once(']'))
+        .context("Cargo.toml does not list the workspace members")?;
+    let paths = list.split('"').skip(1).step_by(2);
+    Ok(paths.map(|path| root.join(path)).collect())
 }
 
 /// Returns the integration tests of a package, discovered as cargo does: `tests/NAME.rs` and
@@ -379,13 +649,6 @@ fn test_name(tests: &Path, entry: &str) -> Option<String> {
     }
 }
 
-fn directories(root: &Path) -> Result<Vec<String>> {
-    Ok(entries(root)?
-        .into_iter()
-        .filter(|name| root.join(name).is_dir())
-        .collect())
-}
-
 fn entries(directory: &Path) -> Result<Vec<String>> {
     let entries =
         fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?;
@@ -398,6 +661,49 @@ fn entries(directory: &Path) -> Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn selected(args: &[&str]) -> Result<Vec<&'static str>> {
+        Ok(Plan::parse(args)?.checks.iter().map(|it| it.name).collect())
+    }
+
+    #[test]
+    fn named_checks_include_the_build_only_if_needed() -> Result<()> {
+        assert_eq!(selected(&["web", "format"])?, ["format", "web"]);
+        assert_eq!(selected(&["docs", "unit"])?, ["build", "unit", "docs"]);
+        Ok(())
+    }
+
+    #[test]
+    fn modes_select_their_checks() -> Result<()> {
+        assert_eq!(
+            selected(&["--quick"])?,
+            ["format", "build", "unit", "simulation"]
+        );
+        let (default, full) = (selected(&[])?, selected(&["--full"])?);
+        assert!(default.contains(&"chaos") && !default.contains(&"workflow"));
+        assert!(full.contains(&"workflow") && !full.contains(&"advisories"));
+        Ok(())
+    }
+
+    #[test]
+    fn rejects_invalid_arguments() {
+        assert!(selected(&["fly"]).is_err_and(|error| error.to_string().contains("format, ")));
+        assert!(selected(&["--quick", "--full"]).is_err());
+    }
+
+    #[test]
+    fn finds_integration_tests_of_nested_packages() -> Result<()> {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        assert!(
+            members(&root)?
+                .iter()
+                .all(|it| it.join("Cargo.toml").exists())
+        );
+        let suites = other_integration_tests(&root)?;
+        assert!(suites.iter().any(|name| name == NODE_TESTS));
+        assert!(!suites.iter().any(|name| name == ROOT_TESTS));
+        Ok(())
+    }
 
     #[test]
     fn formats_durations() {

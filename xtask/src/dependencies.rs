@@ -1,77 +1,76 @@
-//! Offline dependency audit.
+//! Dependency checks.
 //!
-//! Every package built on this platform must have an accepted license. Packages whose types or
-//! sockets are shared must have only one version. Tests must not need different features than
-//! binaries. Every dependency that the workspace declares must be used ([`unused`]). Security
-//! advisories are not checked here; see CONTRIBUTING for the command.
+//! cargo-deny enforces the rules in `deny.toml`, cargo-machete finds unused dependencies, and this
+//! module verifies that tests and binaries enable the same features. Only [`advisories`] needs
+//! network access beyond the crate registry.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 
-use crate::workspace::{Workspace, output};
-use crate::{licence, unused};
+use crate::tools::{CARGO_DENY, CARGO_MACHETE};
+use crate::workspace::{FEATURES, Workspace, output, run};
 
-/// Dependency kinds from which this platform's tests and binaries are built.
-const EDGES: &str = "normal,build,dev";
-/// Packages of which a binary must not contain two versions, which would mean two runtimes, wire
-/// formats or stores.
-const SINGLE_VERSION: [&str; 8] = [
-    "bytes", "hyper", "openraft", "prost", "rocksdb", "rustls", "tokio", "tonic",
-];
+/// Packages as named by `cargo tree`, each with its enabled features.
+type Packages = BTreeSet<(String, String)>;
 
-/// Audits the dependencies of all packages, including those of build scripts and tests, and prints
-/// their count.
+/// Checks licenses, duplicate versions, unused dependencies and features.
 ///
 /// # Errors
 ///
-/// Fails with a list of the packages that violate a rule.
+/// Fails with a list of the steps that failed. A failed step does not stop later ones.
 pub(crate) fn audit(workspace: &Workspace) -> Result<()> {
-    let packages = packages(workspace)?;
-    let mut violations = find_violations(&packages);
-    violations.extend(unused::find_unused(&workspace.root)?);
-    let in_binaries = features(workspace, "normal,build")?;
-    violations.extend(feature_mismatches(
-        &in_binaries,
-        &features(workspace, EDGES)?,
-    ));
-    if violations.is_empty() {
-        println!(
-            "{} packages: all licenses accepted, no duplicates of {}, none unused",
-            packages.len(),
-            SINGLE_VERSION.join(", ")
-        );
-        return Ok(());
-    }
-    bail!("{}", violations.join("\n"))
+    let results = [
+        deny(workspace, &["licenses", "bans", "sources"]),
+        check_unused(workspace),
+        check_features(workspace),
+    ];
+    let errors = results.into_iter().filter_map(Result::err);
+    let errors: Vec<String> = errors.map(|error| format!("{error:#}")).collect();
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
+    Ok(())
 }
 
-/// Packages as named by `cargo tree`, each with its license or features.
-type Packages = BTreeSet<(String, String)>;
+/// Checks for security advisories and yanked versions.
+///
+/// # Errors
+///
+/// Fails if a dependency is affected or the RustSec database cannot be downloaded.
+pub(crate) fn advisories(workspace: &Workspace) -> Result<()> {
+    deny(workspace, &["advisories"])
+}
 
-fn packages(workspace: &Workspace) -> Result<Packages> {
-    tree(workspace, EDGES, "{p}|{l}")
+fn deny(workspace: &Workspace, checks: &[&str]) -> Result<()> {
+    let mut deny = CARGO_DENY.command(workspace)?;
+    run(deny.args(["--locked", "--workspace", "check"]).args(checks))
+}
+
+fn check_unused(workspace: &Workspace) -> Result<()> {
+    // `--with-metadata` would also cover dev-dependencies, but it downloads the crates of every
+    // platform and reports build dependencies that are in use.
+    run(CARGO_MACHETE.command(workspace)?.arg("--skip-target-dir"))
+}
+
+fn check_features(workspace: &Workspace) -> Result<()> {
+    let mismatches = feature_mismatches(
+        &features(workspace, "normal,build")?,
+        &features(workspace, "normal,build,dev")?,
+    );
+    ensure!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+    println!("tests and binaries enable the same features");
+    Ok(())
 }
 
 /// Returns each package with its enabled features, with one entry per distinct feature set.
 fn features(workspace: &Workspace, edges: &str) -> Result<Packages> {
-    tree(workspace, edges, "{p}|{f}")
-}
-
-fn tree(workspace: &Workspace, edges: &str, format: &str) -> Result<Packages> {
-    let tree = output(workspace.cargo().args([
-        "tree",
-        "--locked",
-        "--workspace",
-        &format!("--edges={edges}"),
-        "--prefix=none",
-        "--no-dedupe",
-        &format!("--format={format}"),
-    ]))?;
-    let lines = tree.lines().filter(|line| !line.trim().is_empty());
+    let mut tree = workspace.cargo();
+    tree.args(["tree", "--locked", "--workspace", "--edges", edges]);
+    tree.args(["--prefix=none", "--format={p}|{f}"]);
+    let tree = output(tree.args(FEATURES))?;
+    let lines = tree.lines().map(|line| line.trim_end_matches(" (*)"));
     Ok(lines
         .filter_map(|line| line.split_once('|'))
-        .map(|(p, rest)| (p.to_owned(), rest.trim().to_owned()))
+        .map(|(package, features)| (package.to_owned(), features.trim().to_owned()))
         .collect())
 }
 
@@ -88,53 +87,14 @@ fn feature_mismatches(in_binaries: &Packages, in_all: &Packages) -> Vec<String> 
         .collect()
 }
 
-fn find_violations(packages: &Packages) -> Vec<String> {
-    let rejected = packages
-        .iter()
-        .filter(|(_, expression)| !licence::is_accepted(expression));
-    let rejected = rejected
-        .map(|(package, expression)| format!("{package}: license {expression:?} is not accepted"));
-    rejected.chain(duplicate_versions(packages)).collect()
-}
-
-fn duplicate_versions(packages: &Packages) -> impl Iterator<Item = String> {
-    let mut versions: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for (package, _) in packages {
-        let mut fields = package.split(' ');
-        if let (Some(name), Some(version)) = (fields.next(), fields.next()) {
-            versions.entry(name).or_default().insert(version);
-        }
-    }
-    let duplicated = versions
-        .into_iter()
-        .filter(|(name, versions)| SINGLE_VERSION.contains(name) && versions.len() > 1);
-    duplicated.map(|(name, versions)| {
-        let versions: Vec<&str> = versions.into_iter().collect();
-        format!(
-            "{name} has more than one version: {} (see `cargo tree --duplicates`)",
-            versions.join(", ")
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn packages(list: &[(&str, &str)]) -> Packages {
         list.iter()
-            .map(|(package, expression)| ((*package).to_owned(), (*expression).to_owned()))
+            .map(|(package, features)| ((*package).to_owned(), (*features).to_owned()))
             .collect()
-    }
-
-    #[test]
-    fn accepts_allowed_licenses_and_versions() {
-        let packages = packages(&[
-            ("tokio v1.2.0", "MIT"),
-            ("rand v0.8.0", "MIT"),
-            ("rand v0.9.0", "MIT"),
-        ]);
-        assert!(find_violations(&packages).is_empty());
     }
 
     #[test]
@@ -146,20 +106,5 @@ mod tests {
         assert!(feature_mismatches(&binaries, &all).is_empty());
         all.insert(("tokio v1.2.0".to_owned(), "full,test-util".to_owned()));
         assert_eq!(feature_mismatches(&binaries, &all).len(), 1);
-    }
-
-    #[test]
-    fn reports_disallowed_license_and_duplicate_version() {
-        let packages = packages(&[
-            ("a v1.0.0", "GPL-3.0"),
-            ("tokio v0.3.0", "MIT"),
-            ("tokio v1.2.0", "MIT"),
-        ]);
-        let violations = find_violations(&packages);
-        assert!(
-            violations.len() == 2 && violations[0].starts_with("a v1.0.0"),
-            "{violations:?}"
-        );
-        assert!(violations[1].contains("v0.3.0, v1.2.0"), "{violations:?}");
     }
 }

@@ -105,7 +105,7 @@ fn is_valid_roost_command(roost: &Path, args: &str) -> bool {
 fn is_valid_xtask_command(args: &str) -> bool {
     let mut args = args.split(" -- ").next().unwrap_or_default().split(' ');
     let command = args.next().unwrap_or_default();
-    let text = help::text_for(command).unwrap_or(USAGE);
+    let text = help::text_for(command).unwrap_or_else(|| USAGE.to_owned());
     let mut options = args.filter(|word| word.starts_with("--"));
     USAGE.contains(&format!("\n  {command} ")) && options.all(|option| text.contains(option))
 }

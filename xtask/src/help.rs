@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
+use crate::checks;
 use crate::workspace::{Workspace, format_command, output};
 
 /// Commands that forward their options to a binary: the command name, the binary and its
@@ -33,9 +34,12 @@ pub(crate) fn is_requested(command: &str, options: &[&str]) -> bool {
 }
 
 /// Returns the help text of a command that has its own options.
-pub(crate) fn text_for(command: &str) -> Option<&'static str> {
+pub(crate) fn text_for(command: &str) -> Option<String> {
+    if command == "test" {
+        return Some(checks::help());
+    }
     let text = HELP_TEXTS.iter().find(|(name, ..)| *name == command);
-    text.map(|(.., text)| text.trim_end())
+    text.map(|(.., text)| text.trim_end().to_owned())
 }
 
 /// Compares the stored help texts with the output of the binaries in the target directory.

@@ -6,8 +6,8 @@
 //! from the RocksDB library and system packages, which it reports as it installs them.
 //!
 //! Modules: [`workspace`] locates the checkout and runs cargo, [`packages`] installs system
-//! packages, [`rocksdb`] compiles the library once per machine, [`dependencies`] audits licenses
-//! and duplicates, [`unused`] finds unused dependencies, [`docs`] checks links and commands in the
+//! packages, [`rocksdb`] compiles the library once per machine, [`dependencies`] audits the
+//! dependencies, [`tools`] installs third-party checkers, [`docs`] checks links and commands in the
 //! documentation, [`checks`] implements `test`, [`chaos`] injects faults into a cluster, [`fuzz`]
 //! fuzzes the decoders, [`bench`] runs benchmarks, [`instruction_counts`] counts instructions,
 //! [`web`] builds the web app, and [`demo`] implements `up` and `demo`.
@@ -22,11 +22,10 @@ mod fuzz;
 mod help;
 mod image;
 mod instruction_counts;
-mod licence;
 mod next_level;
 mod packages;
 mod rocksdb;
-mod unused;
+mod tools;
 mod web;
 mod workspace;
 
@@ -37,26 +36,33 @@ use anyhow::{Result, bail};
 use workspace::{Workspace, run};
 
 const USAGE: &str = "\
-usage: cargo xtask COMMAND
+Usage: cargo xtask COMMAND
 
-  up [-- OPTIONS]   install what is missing, build, play the demo, then run `roost dev` (OPTIONS go to it)
-  demo              play the demo: a node dies by kill -9 and no message is lost
-  test [--full]     everything that continuous integration runs; --full adds what takes long, with random seeds
-  chaos [OPTIONS]   break a cluster under load and check its promises; --list names the ways, --help the options
-  next [OPTIONS]    build the example of a changed format, and play the upgrade to it under load; OPTIONS as for chaos
+Commands:
+  up [-- OPTIONS]   Install prerequisites, build, run the demo, then start `roost dev OPTIONS`
+  demo              Run the demo: kill a node with SIGKILL and verify that no message is lost
+  build             Build the roost binary and print its path
+  web               Build the web app and print its directory
+  test [--quick | --full] [NAME...]
+                    Run the CI checks, or only the named ones. --quick runs a fast subset; --full
+                    adds slow checks and random seeds. See `test --help` for the names
+  chaos [OPTIONS]   Inject faults into a cluster under load and verify its guarantees; see
+                    `chaos --help`
+  next [OPTIONS]    Build the example format change and test a rolling upgrade to it under load;
+                    accepts the options of `chaos`
   fuzz [--seconds N] [TARGET]
-                    let libFuzzer search for inputs that make a decoder panic: all targets, each for N seconds [60]
-  bench [OPTIONS]   measure the release build: --row A,B, --peers, --json FILE, --html FILE, --quick; --table writes the
-                    figures into docs/PERFORMANCE.md; --help the options
-  counts            count instructions of the hot paths against node/instruction-counts.txt; --accept writes it anew
-  build             build the roost binary and say where it is
-  web               build the chat for browsers and say where it is
-  image [OPTIONS]   build the container image: --tag TAG [roost:dev], --profile PROFILE [release], --base IMAGE to compile
-                    in; `--base host` compiles with this machine's own tools, where no registry is reached
+                    Fuzz one decoder, or all of them, for N seconds each [default: 60]
+  bench [OPTIONS]   Benchmark the release build; see `bench --help`. --table writes the results to
+                    docs/PERFORMANCE.md
+  counts [--accept] Compare instruction counts of hot paths with node/instruction-counts.txt;
+                    --accept updates that file
+  image [--tag TAG] [--profile PROFILE] [--base IMAGE]
+                    Build the container image [default: roost:dev, release]. --base selects the
+                    builder image; `--base host` uses the local toolchain and needs no registry
   kubernetes-test [OPTIONS]
-                    deploy each overlay on the cluster that kubectl reaches, and check the promises while pods and hosts
-                    fail; --help the options
-  rocksdb           only make sure that RocksDB's static library is there, and say where";
+                    Deploy each overlay to the current kubectl context and verify the guarantees
+                    while pods and hosts fail; see `kubernetes-test --help`
+  rocksdb           Build the static RocksDB library if it is missing, and print its location";
 
 const EXIT_USAGE: u8 = 64;
 
@@ -69,15 +75,14 @@ fn main() -> ExitCode {
             let _ = writeln!(
                 std::io::stdout(),
                 "{}",
-                help::text_for(command).unwrap_or(USAGE)
+                help::text_for(command).as_deref().unwrap_or(USAGE)
             );
             Ok(())
         }
         ["up"] => up(&[]),
         ["up", "--", options @ ..] => up(options),
         ["demo"] => demo(),
-        ["test"] => test(false),
-        ["test", "--full"] => test(true),
+        ["test", options @ ..] => test(options),
         ["chaos", options @ ..] => chaos(options),
         ["next", options @ ..] => {
             prepare_workspace().and_then(|workspace| chaos::upgrade(&workspace, options))
@@ -135,8 +140,9 @@ fn demo() -> Result<()> {
     demo::demo(&prepare_workspace()?)
 }
 
-fn test(full: bool) -> Result<()> {
-    if checks::run_all(&prepare_workspace()?, full)? {
+fn test(options: &[&str]) -> Result<()> {
+    let plan = checks::Plan::parse(options)?;
+    if plan.run(&Workspace::locate()?)? {
         return Ok(());
     }
     bail!("some checks failed")

@@ -1,4 +1,4 @@
-//! System packages needed to generate RocksDB's bindings and compile its C++ code.
+//! System packages needed to build and test Roost.
 //!
 //! This module checks for files rather than package names, so it does not install anything that is
 //! already present. As root on Debian or Ubuntu it installs missing packages; otherwise it prints
@@ -9,9 +9,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::{output, run};
+
+/// Oldest Node.js that runs the web build and the SDK, which requires `node:sqlite`.
+const MIN_NODE_VERSION: [u32; 2] = [22, 13];
+/// Versions installed from the npm registry if the system's Node.js is too old.
+const NODE_VERSION: &str = "22.24.0";
+const NPM_VERSION: &str = "10.9.11";
 
 /// Ensures that libclang and a C++ compiler are installed.
 ///
@@ -49,51 +55,50 @@ pub(crate) fn ensure_python() -> Result<()> {
     ensure_command("python3", &["-c", "import ensurepip, venv"], "python3-venv")
 }
 
-/// Ensures that Node.js can run the JavaScript example and that npm can install its packages.
-///
-/// # Errors
-///
-/// See [`ensure`].
-pub(crate) fn ensure_javascript() -> Result<()> {
-    ensure_command("node", &["--version"], "nodejs")?;
-    ensure!(
-        has_node([20, 19]),
-        "Node.js is too old: install version 22 from nodejs.org"
-    );
-    ensure_command("npm", &["--version"], "npm")
-}
-
-/// Returns a `PATH` value that provides a Node.js with SQLite, which the Node.js SDK requires. If
-/// the installed version is too old, installs version 22 under `target`: from conda-forge if
-/// `micromamba` is available, otherwise from npm.
+/// Returns a `PATH` value that provides `node` and `npm`. If the system's Node.js is missing or too
+/// old, installs version 22 under `target`: from conda-forge if `micromamba` is available,
+/// otherwise from npm.
 ///
 /// # Errors
 ///
 /// Fails if no suitable version is present or can be installed.
 pub(crate) fn path_with_node(target: &Path) -> Result<OsString> {
     let path = env::var_os("PATH").unwrap_or_default();
-    if has_node([22, 13]) {
+    if has_node(MIN_NODE_VERSION) {
+        ensure_command("npm", &["--version"], "npm")?;
         return Ok(path);
     }
-    let home = target.join("nodejs-22");
-    if !home.join("bin/node").exists() {
-        let mut conda = Command::new("micromamba");
-        conda.args([
-            "create",
-            "--quiet",
-            "--yes",
-            "-c",
-            "conda-forge",
-            "nodejs=22",
-        ]);
-        let mut npm = Command::new("npm");
-        npm.args(["install", "--global", "--no-audit", "--no-fund", "node@22"]);
-        run(conda.arg("--prefix").arg(&home))
-            .or_else(|_| run(npm.arg("--prefix").arg(&home)))
-            .context("the tests need Node.js 22.13 or later: install it from nodejs.org")?;
+    let prefix = target.join("nodejs-22");
+    let binaries = prefix.join("bin");
+    if !["node", "npm"].iter().all(|it| binaries.join(it).exists()) {
+        install_node(&prefix).context("cannot install Node.js 22.13 or later; see nodejs.org")?;
     }
-    let directories = [home.join("bin")].into_iter();
-    Ok(env::join_paths(directories.chain(env::split_paths(&path)))?)
+    let directories = [binaries].into_iter().chain(env::split_paths(&path));
+    Ok(env::join_paths(directories)?)
+}
+
+fn install_node(prefix: &Path) -> Result<()> {
+    println!("installing Node.js 22 into {}", prefix.display());
+    // Discard an incomplete installation.
+    let _ = fs::remove_dir_all(prefix);
+    let mut conda = Command::new("micromamba");
+    conda.args(["create", "--quiet", "--yes", "-c", "conda-forge"]);
+    if run(conda.args(["nodejs=22", "--prefix"]).arg(prefix)).is_ok() {
+        return Ok(());
+    }
+    ensure_command("npm", &["--version"], "npm")?;
+    let arch = match env::consts::ARCH {
+        "x86_64" => "x64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    let mut npm = Command::new("npm");
+    npm.args(["install", "--global", "--ignore-scripts"]);
+    npm.args(["--no-audit", "--no-fund", "--no-update-notifier"]);
+    npm.arg(format!("node-linux-{arch}@{NODE_VERSION}"));
+    // Debian's npm loads its modules from directories that only Debian's Node.js searches.
+    npm.arg(format!("npm@{NPM_VERSION}"));
+    run(npm.arg("--prefix").arg(prefix))
 }
 
 fn has_node(min_version: [u32; 2]) -> bool {

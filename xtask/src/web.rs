@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::Result;
 
-use crate::packages::{ensure_javascript, path_with_node};
+use crate::packages::path_with_node;
 use crate::workspace::{Workspace, run};
 
 /// Directory of the web app and the TypeScript SDK that it is built on.
@@ -20,32 +21,34 @@ const LOCKFILE: &str = "package-lock.json";
 pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     let web_dir = workspace.root.join(WEB_DIR);
     let output_dir = workspace.binaries().join("web");
-    ensure_javascript()?;
     let installed = web_dir.join("node_modules").join(LOCKFILE);
     let lockfile = web_dir.join(LOCKFILE);
     if fs::read(&installed).ok() != fs::read(&lockfile).ok() {
-        let mut npm = std::process::Command::new("npm");
+        let mut npm = command(workspace, "npm")?;
         let args = ["ci", "--ignore-scripts", "--no-audit", "--no-fund"];
-        run(npm.args(args).current_dir(&web_dir))?;
+        run(npm.args(args))?;
         fs::copy(&lockfile, &installed)?;
     }
-    run(std::process::Command::new("node")
+    run(command(workspace, "node")?
         .arg("build.mjs")
-        .arg(&output_dir)
-        .current_dir(&web_dir))?;
+        .arg(&output_dir))?;
     Ok(output_dir)
 }
 
-/// Runs the TypeScript SDK's tests.
+/// Runs Biome, the type checker and the TypeScript tests.
 ///
 /// # Errors
 ///
 /// Fails if [`build`] or a test fails.
 pub(crate) fn test(workspace: &Workspace) -> Result<()> {
     build(workspace)?;
-    let mut tests = std::process::Command::new("node");
-    tests.env("PATH", path_with_node(&workspace.target)?);
-    run(tests
-        .arg("test.mjs")
-        .current_dir(workspace.root.join(WEB_DIR)))
+    run(command(workspace, "node")?.arg("test.mjs"))
+}
+
+/// Returns a `node` or `npm` command that runs in the web directory with a supported Node.js.
+fn command(workspace: &Workspace, program: &str) -> Result<Command> {
+    let mut command = Command::new(program);
+    command.env("PATH", path_with_node(&workspace.target)?);
+    command.current_dir(workspace.root.join(WEB_DIR));
+    Ok(command)
 }

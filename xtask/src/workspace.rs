@@ -12,10 +12,11 @@ pub(crate) const PROFILE: &str = "fast";
 /// Features for everything that xtask builds. `failpoints` adds faults that deliberately violate
 /// guarantees (node/base/src/failpoints.rs), for the mutation tests. It is always enabled, because
 /// a second feature set would compile the node twice. The faults are inert unless `ROOST_FAILPOINT`
-/// names one. Only the lints compile the node without it, as in a release.
+/// names one. Only the lints compile the node without it, as in a release. `test-util` adds
+/// the fixtures that crates share between their tests.
 pub(crate) const FEATURES: [&str; 2] = ["--features", "roost/failpoints,roost-cluster/test-util"];
-/// The node's test binary that contains the simulation, the mutation tests and the instruction
-/// count benchmarks.
+/// The integration test of `roost-server`, which contains the simulation, the mutation tests and
+/// some instruction count benchmarks.
 pub(crate) const NODE_TESTS: &str = "it";
 
 /// Environment variables set by the files that `.cargo/config.toml` includes. `cargo run` passes
