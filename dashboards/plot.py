@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Draws a dashboard as SVG from a running Prometheus, for documents and reports.
+"""Renders a dashboard as SVG from a running Prometheus server, for documents and reports.
 
     dashboards/plot.py --prometheus http://127.0.0.1:9090 --minutes 60 --out hour.svg dashboards/grafana/overview.json
 
-Needs nothing but Python. Rows, statistics and time series are drawn; below them stand the alerts that fired meanwhile.
+Requires only Python. Renders row, stat and time series panels, followed by the alerts that fired.
 """
 
 import argparse
@@ -14,33 +14,33 @@ import urllib.parse
 import urllib.request
 from xml.sax.saxutils import escape
 
-COLUMN, ROW, GAP = 50, 30, 8  # Pixels of Grafana's grid, which has 24 columns.
-COLOURS = ["#3274d9", "#e0752d", "#37872d", "#a352cc", "#c4162a", "#8f8f00", "#0a9396", "#7a7a7a"]
+COLUMN, ROW, GAP = 50, 30, 8  # Dimensions of Grafana's 24-column grid, in pixels.
+COLORS = ["#3274d9", "#e0752d", "#37872d", "#a352cc", "#c4162a", "#8f8f00", "#0a9396", "#7a7a7a"]
 LEGENDS_MAX = 5
 
 
-def ask(server, path, **arguments):
+def fetch(server, path, **arguments):
     url = f"{server}/api/v1/{path}?{urllib.parse.urlencode(arguments)}"
-    with urllib.request.urlopen(url, timeout=30) as answer:
-        return json.load(answer)["data"]["result"]
+    with urllib.request.urlopen(url, timeout=30) as response:
+        return json.load(response)["data"]["result"]
 
 
 def series(arguments, target):
-    """The lines of one query: their labels, and pairs of seconds and values."""
+    """Yields the label and the (timestamp, value) pairs of each series that a query returns."""
     step = max(5, (arguments.end - arguments.start) / 240)
     query = target["expr"].replace("$job", arguments.job).replace("$instance", ".*")
     query = query.replace("$__rate_interval", f"{max(60, math.ceil(4 * step))}s")
     query = query.replace("$__range", f"{arguments.minutes}m")
-    for found in ask(arguments.prometheus, "query_range", query=query, start=arguments.start, end=arguments.end, step=step):
+    for result in fetch(arguments.prometheus, "query_range", query=query, start=arguments.start, end=arguments.end, step=step):
         label = target.get("legendFormat", "")
-        for name, value in found["metric"].items():
+        for name, value in result["metric"].items():
             label = label.replace("{{" + name + "}}", value)
-        points = [(at, float(value)) for at, value in found["values"]]
+        points = [(at, float(value)) for at, value in result["values"]]
         yield label, [(at, value) for at, value in points if math.isfinite(value)]
 
 
-def shown(value, unit):
-    """A value as Grafana writes it."""
+def format_value(value, unit):
+    """Formats a value the way Grafana does."""
     if unit == "percentunit":
         return f"{100 * value:.3g} %"
     if unit == "s" and 0 < value < 1:
@@ -54,7 +54,7 @@ def shown(value, unit):
 
 
 def chart(arguments, lines, unit, left, top, width, height):
-    """Lines over time, with the highest value on the left, times below and names at the bottom."""
+    """Draws a time series chart with axis labels and a legend."""
     base, right = top + height - 34, left + width - 10
     left, top = left + 62, top + 30
     highest = max((value for _, points in lines for _, value in points), default=0) or 1
@@ -62,18 +62,18 @@ def chart(arguments, lines, unit, left, top, width, height):
     for part in (0, 0.5, 1):
         y = base - part * (base - top)
         yield f'<path d="M{left} {y:.1f}H{right}" stroke="#e3e3e3"/>'
-        yield f'<text x="{left - 6}" y="{y + 4:.1f}" text-anchor="end" fill="#666">{shown(part * highest, unit)}</text>'
+        yield f'<text x="{left - 6}" y="{y + 4:.1f}" text-anchor="end" fill="#666">{format_value(part * highest, unit)}</text>'
     for part in (0, 0.5, 1):
         at = arguments.start + part * (arguments.end - arguments.start)
         minutes = round((at - arguments.start) / 60)
         anchor = {0: "start", 0.5: "middle", 1: "end"}[part]
         yield f'<text x="{across(at):.1f}" y="{base + 14}" text-anchor="{anchor}" fill="#666">{minutes} min</text>'
     x = left
-    for colour, (label, points) in zip(COLOURS * 9, lines):
+    for color, (label, points) in zip(COLORS * 9, lines):
         path = " ".join(f"{across(at):.1f},{base - value / highest * (base - top):.1f}" for at, value in points)
-        yield f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="1.5"/>'
+        yield f'<polyline points="{path}" fill="none" stroke="{color}" stroke-width="1.5"/>'
         if label and x < right - 40 and len(lines) <= LEGENDS_MAX:
-            yield f'<text x="{x}" y="{base + 29}" fill="{colour}">{escape(label)}</text>'
+            yield f'<text x="{x}" y="{base + 29}" fill="{color}">{escape(label)}</text>'
             x += 7.5 * len(label) + 14
 
 
@@ -92,23 +92,23 @@ def draw(arguments, dashboard):
         unit = panel["fieldConfig"]["defaults"].get("unit")
         lines = [line for target in panel.get("targets", []) for line in series(arguments, target)]
         if panel["type"] == "stat":
-            last = [shown(points[-1][1], unit) for _, points in lines if points]
+            last = [format_value(points[-1][1], unit) for _, points in lines if points]
             yield f'<text x="{left + 10}" y="{top + 70}" font-size="28">{escape(", ".join(last) or "no data")}</text>'
         else:
             yield from chart(arguments, lines, unit, left, top, width, height)
-    alerts = ask(arguments.prometheus, "query_range", query='ALERTS{alertstate="firing"}', start=arguments.start, end=arguments.end, step=15)
-    names = sorted({found["metric"]["alertname"] for found in alerts})
+    alerts = fetch(arguments.prometheus, "query_range", query='ALERTS{alertstate="firing"}', start=arguments.start, end=arguments.end, step=15)
+    names = sorted({result["metric"]["alertname"] for result in alerts})
     yield f'<text x="{GAP}" y="{bottom + 24}">Alerts that fired: {", ".join(names) or "none"}</text>'
     yield f'<!-- {bottom + 40} -->'
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("dashboard", help="a file of dashboards/grafana")
+    parser.add_argument("dashboard", help="a file in dashboards/grafana")
     parser.add_argument("--prometheus", default="http://127.0.0.1:9090")
     parser.add_argument("--job", default="roost")
-    parser.add_argument("--minutes", type=int, default=60, help="length of the time that is drawn")
-    parser.add_argument("--end", type=float, default=time.time(), help="its end, in seconds since 1970 [default: now]")
+    parser.add_argument("--minutes", type=int, default=60, help="length of the time range")
+    parser.add_argument("--end", type=float, default=time.time(), help="end of the time range, in Unix seconds [default: now]")
     parser.add_argument("--out", required=True)
     arguments = parser.parse_args()
     arguments.start = arguments.end - 60 * arguments.minutes

@@ -4,7 +4,7 @@
 #
 # Clients connect to 127.0.0.1:7401, 7402 or 7403. Grafana is at http://127.0.0.1:3000.
 #
-# Add an account, and use it:
+# To create an account and use it:
 #
 #   podman compose -f deploy/compose.yaml exec -T roost-1 /roost account add billing --device server --print > server.json
 #   install -m 600 -D server.json ~/.config/roost/billing/server.json
@@ -18,11 +18,11 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # The node hands its leaderships over and tells its clients where to go.
+  # Allows time for the node to transfer leadership and redirect its clients.
   stop_grace_period: 30s
   environment: &settings
     ROOST__DATA_DIR: /var/lib/roost
-    # Clients are not encrypted. The ports below are open to this host only.
+    # Client connections are unencrypted. The ports below are published on loopback only.
     ROOST__INSECURE: "true"
     ROOST__CANARY_INTERVAL_MS: "5000"
     ROOST_LISTEN__CLIENT: "[::]:7400"
@@ -31,7 +31,8 @@ x-node: &node
     ROOST_LISTEN__PEER: "[::]:7500"
     ROOST_LISTEN__HTTP: "[::]:7600"
     ROOST_CLUSTER__INITIAL_NODES: roost-1:7500,roost-2:7500,roost-3:7500
-    # This token is public. Only these containers reach the nodes' port for each other. `roost token` prints a secret one.
+    # This token is public, but only these containers can reach the peer port. Generate a secret
+    # token with `roost token`.
     ROOST_CLUSTER__TOKENS: ${ROOST_CLUSTER__TOKENS:-only-for-this-host-only-for-this-host-00000}
     # For `podman compose exec roost-1 /roost status`.
     ROOST_ADMIN_TOKEN_FILE: /var/lib/roost/admin.token

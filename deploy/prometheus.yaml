@@ -1,4 +1,4 @@
-# Scrapes the nodes of compose.yaml. The job's name tells clusters apart in dashboards and alerts.
+# Scrapes the nodes in compose.yaml. Dashboards and alerts identify a cluster by its job name.
 global:
   scrape_interval: 5s
   evaluation_interval: 15s

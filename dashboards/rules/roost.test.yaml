@@ -1,8 +1,9 @@
-# Each alert fires in its time, stays quiet before, and ends. Run by: promtool test rules roost.test.yaml
+# Checks that each alert fires on time, not earlier, and then resolves. Run with: promtool test
+# rules roost.test.yaml
 rule_files: [roost.yaml]
 evaluation_interval: 15s
 tests:
-# A message is lost at 10 min; the alert ends an hour later.
+# A message is lost at 10 min; the alert resolves an hour later.
 - interval: 1m
   input_series:
   - series: 'roost_canary_lost_messages_total{job="roost",instance="roost-0:7600"}'
@@ -16,11 +17,11 @@ tests:
     - exp_labels: {job: roost, severity: critical}
       exp_annotations:
         summary: "An accepted message was lost."
-        description: "1 accepted messages of the canary were overtaken by later ones in the last hour. Messages of people may be lost in the same way."
+        description: "1 accepted canary messages were skipped in the last hour. User messages may also have been lost."
         runbook: "docs/RUNBOOK.md#roostmessagelost"
   - eval_time: 90m
     alertname: RoostMessageLost
-# The canary of one cluster is off until 40 min, that of the other one is on.
+# One cluster's canary is off until 40 min; the other cluster's is always on.
 - interval: 1m
   input_series:
   - series: 'up{job="roost",instance="roost-0:7600"}'
@@ -41,12 +42,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
-        summary: "No test message arrives."
-        description: "Without the canary's messages nobody learns of lost ones: RoostMessageLost and RoostMessagesLate cannot fire."
+        summary: "No canary messages are being delivered."
+        description: "Without the canary, message loss goes undetected: RoostMessageLost and RoostMessagesLate cannot fire."
         runbook: "docs/RUNBOOK.md#roostcanaryoff"
   - eval_time: 50m
     alertname: RoostCanaryOff
-# Shard 3 passes no message from 1 min to 4 min; shard 4 always does.
+# Shard 3 delivers no messages from 1 min to 4 min; shard 4 is unaffected.
 - interval: 15s
   input_series:
   - series: 'roost_canary_oldest_wait_seconds{job="roost",instance="roost-0:7600",shard="3"}'
@@ -61,8 +62,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, shard: "3", severity: critical}
       exp_annotations:
-        summary: "Messages do not pass through shard 3."
-        description: "A message of the canary has waited for 2m 0s."
+        summary: "Message delivery is stalled in shard 3."
+        description: "A canary message has been pending for 2m 0s."
         runbook: "docs/RUNBOOK.md#roostmessageslate"
   - eval_time: 5m
     alertname: RoostMessagesLate
@@ -84,7 +85,7 @@ tests:
     - exp_labels: {job: roost, shard: "3", severity: critical}
       exp_annotations:
         summary: "Shard 3 has no leader."
-        description: "Its users can neither send nor receive. Most likely it has no majority of replicas."
+        description: "Its users cannot send or receive messages. It has probably lost quorum."
         runbook: "docs/RUNBOOK.md#roostshardwithoutleader"
   - eval_time: 5m
     alertname: RoostShardWithoutLeader
@@ -102,11 +103,11 @@ tests:
     - exp_labels: {job: roost, shard: "3", severity: warning}
       exp_annotations:
         summary: "Messages in shard 3 are about to expire."
-        description: "The oldest message has waited for 25d 1h 43m 20s. By default messages live for 30 days."
+        description: "The oldest message has been queued for 25d 1h 43m 20s. By default, messages expire after 30 days."
         runbook: "docs/RUNBOOK.md#roostmessagesexpiresoon"
   - eval_time: 6h
     alertname: RoostMessagesExpireSoon
-# All pods of one cluster disappear at 5 min, and are back at 30 min. Another cluster loses one of its pods.
+# All pods in one cluster disappear at 5 min and return at 30 min. Another cluster loses one pod.
 - interval: 1m
   input_series:
   - series: 'up{job="roost",instance="roost-0:7600"}'
@@ -125,12 +126,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, severity: critical}
       exp_annotations:
-        summary: "Prometheus finds no node of the job roost any more."
-        description: "Within the last day there were nodes. While there is none, no other alert can fire."
+        summary: "Prometheus has no targets for job roost."
+        description: "The job had targets within the last day. Without any, no other alert can fire."
         runbook: "docs/RUNBOOK.md#roostnodesgone"
   - eval_time: 35m
     alertname: RoostNodesGone
-# Node 0 is away from 2 min to 7 min, node 1 for 30 s.
+# Node 0 is down from 2 min to 7 min, and node 1 for 30 s.
 - interval: 15s
   input_series:
   - series: 'up{job="roost",instance="roost-0:7600"}'
@@ -147,8 +148,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
-        summary: "Node roost-0:7600 does not answer."
-        description: "Each shard with a replica there has one copy less. Another failure may stop some shards."
+        summary: "Node roost-0:7600 is down."
+        description: "Its shards are under-replicated. Another failure may make some of them unavailable."
         runbook: "docs/RUNBOOK.md#roostnodedown"
   - eval_time: 8m
     alertname: RoostNodeDown
@@ -167,8 +168,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
-        summary: "Node roost-0:7600 runs, but is not ready."
-        description: "Its /readyz says what it waits for."
+        summary: "Node roost-0:7600 is running but not ready."
+        description: "Check its /readyz endpoint for the reason."
         runbook: "docs/RUNBOOK.md#roostnodenotready"
   - eval_time: 15m
     alertname: RoostNodeNotReady
@@ -187,12 +188,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
-        summary: "Node roost-0:7600 has restarted 4 times within an hour."
-        description: "The last lines of its log before each start say why."
+        summary: "Node roost-0:7600 has restarted 4 times in the last hour."
+        description: "Check the last log lines before each restart for the cause."
         runbook: "docs/RUNBOOK.md#roostnoderestarts"
   - eval_time: 90m
     alertname: RoostNodeRestarts
-# The clock of node 0 is 20 s behind from 2 min to 20 min.
+# Node 0's clock is 20 s behind from 2 min to 20 min.
 - interval: 1m
   input_series:
   - series: 'roost_node_clock_offset_seconds{job="roost",instance="roost-0:7600"}'
@@ -207,12 +208,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
-        summary: "The clock of node roost-0:7600 is wrong by 20s."
-        description: "Beyond 30 s the node gives its leaderships away."
+        summary: "The clock on node roost-0:7600 is off by 20s."
+        description: "If the skew exceeds 30 s, the node gives up leadership."
         runbook: "docs/RUNBOOK.md#roostclockwrong"
   - eval_time: 30m
     alertname: RoostClockWrong
-# The certificate of node 0 expires after 14 days and 1 hour, that of node 1 after 60 days.
+# Node 0's certificate expires after 14 days and 1 hour, and node 1's after 60 days.
 - interval: 4m
   input_series:
   - series: 'roost_node_certificate_expiry_timestamp_seconds{job="roost",instance="roost-0:7600"}'
@@ -227,10 +228,10 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
-        summary: "The certificate of node roost-0:7600 expires in 13d 22h 0m 0s."
-        description: "After that no client connects to the node. Certificates are usually renewed 30 days before their end."
+        summary: "The certificate on node roost-0:7600 expires in 13d 22h 0m 0s."
+        description: "After that, clients cannot connect. Certificates are usually renewed 30 days before they expire."
         runbook: "docs/RUNBOOK.md#roostcertificateexpires"
-# The certificate of node 0 expires after 2 hours.
+# Node 0's certificate expires after 2 hours.
 - interval: 4m
   input_series:
   - series: 'roost_node_certificate_expiry_timestamp_seconds{job="roost",instance="roost-0:7600"}'
@@ -241,10 +242,11 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
       exp_annotations:
-        summary: "The certificate of node roost-0:7600 has expired."
+        summary: "The certificate on node roost-0:7600 has expired."
         description: "Clients cannot connect to the node."
         runbook: "docs/RUNBOOK.md#roostcertificateexpires"
-# Node 1, which has a replica of shard 3, is away from 5 min to 30 min. Shard 4 had a fourth replica for a while, as it moved.
+# Node 1, which has a replica of shard 3, is down from 5 min to 30 min. Shard 4 briefly has a fourth
+# replica during a move.
 - interval: 1m
   input_series:
   - series: 'roost_raft_role{job="roost",instance="roost-0:7600",shard="3"}'
@@ -276,7 +278,7 @@ tests:
     - exp_labels: {job: roost, shard: "3", severity: warning}
       exp_annotations:
         summary: "Shard 3 has only 2 live replicas."
-        description: "It should have more. The next failure may take its majority."
+        description: "The shard is under-replicated. Another failure may cause it to lose quorum."
         runbook: "docs/RUNBOOK.md#roostreplicamissing"
   - eval_time: 40m
     alertname: RoostReplicaMissing
@@ -296,11 +298,11 @@ tests:
     - exp_labels: {job: roost, instance: roost-0:7600, shard: "3", severity: warning}
       exp_annotations:
         summary: "Shard 3 on node roost-0:7600 is 5000 entries behind."
-        description: "The disk or the network of that node is too slow, or it catches up after an absence."
+        description: "The node's disk or network is too slow, or it is catching up after an outage."
         runbook: "docs/RUNBOOK.md#roostreplicabehind"
   - eval_time: 20m
     alertname: RoostReplicaBehind
-# Two replicas are on their way from 2 min on. One arrives at 50 min.
+# Two replica moves start at 2 min. One completes at 50 min.
 - interval: 1m
   input_series:
   - series: 'roost_replica_moving_replicas{job="roost",instance="roost-0:7600"}'
@@ -315,12 +317,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
-        summary: "2 replicas are on their way, and none has arrived for 30 minutes."
-        description: "Nodes that join, leave or were lost wait for these replicas."
+        summary: "2 replica moves are in progress, but none has completed in 30 minutes."
+        description: "Adding, removing or replacing nodes cannot finish until these moves complete."
         runbook: "docs/RUNBOOK.md#roostmovesstuck"
   - eval_time: 55m
     alertname: RoostMovesStuck
-# A replica of node 0 is damaged at 2 min and renewed at 8 min.
+# A replica on node 0 is corrupted at 2 min and replaced at 8 min.
 - interval: 1m
   input_series:
   - series: 'roost_replica_corrupt_replicas{job="roost",instance="roost-0:7600"}'
@@ -335,12 +337,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
       exp_annotations:
-        summary: "Node roost-0:7600 has 1 damaged or lost replicas."
-        description: "The other nodes still serve. The replicas are renewed from them. Do not stop another node now."
+        summary: "Node roost-0:7600 has 1 corrupt or lost replicas."
+        description: "The replicas are being rebuilt from the other nodes, which continue to serve. Do not stop another node."
         runbook: "docs/RUNBOOK.md#roostdamagefound"
   - eval_time: 15m
     alertname: RoostDamageFound
-# All syncs of node 0 take between 0.2 s and 0.5 s from 10 min to 40 min, and 1 ms to 2 ms otherwise.
+# Syncs on node 0 take 0.2 s to 0.5 s from 10 min to 40 min, and 1 ms to 2 ms otherwise.
 - interval: 1m
   input_series:
   - series: 'roost_storage_sync_latency_seconds_bucket{job="roost",instance="roost-0:7600",le="0.002"}'
@@ -359,12 +361,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
-        summary: "The disk of node roost-0:7600 syncs slowly."
-        description: "One sync in a hundred takes longer than 497ms. Every accepted message waits for syncs."
+        summary: "Disk syncs on node roost-0:7600 are slow."
+        description: "The p99 sync latency is 497ms. Messages are accepted only after they are synced."
         runbook: "docs/RUNBOOK.md#roostsyncsslow"
   - eval_time: 60m
     alertname: RoostSyncsSlow
-# A sync hangs at 5 min.
+# A sync stalls at 5 min.
 - interval: 1m
   input_series:
   - series: 'roost_storage_sync_stalls_total{job="roost",instance="roost-0:7600"}'
@@ -377,12 +379,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
-        summary: "The disk of node roost-0:7600 has hung."
-        description: "A sync took longer than three times raft.election_timeout_ms. Other nodes have taken the leaderships over."
+        summary: "The disk on node roost-0:7600 has stalled."
+        description: "A sync took longer than three times raft.election_timeout_ms. Other nodes have taken over leadership."
         runbook: "docs/RUNBOOK.md#roostdiskhangs"
   - eval_time: 20m
     alertname: RoostDiskHangs
-# 5% are free from 2 min to 10 min, and the reserve is 10%.
+# Free space is 5% from 2 min to 10 min, and the reserve is 10%.
 - interval: 1m
   input_series:
   - series: 'roost_storage_disk_free_ratio{job="roost",instance="roost-0:7600"}'
@@ -397,12 +399,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
       exp_annotations:
-        summary: "The disk of node roost-0:7600 is full up to its reserve."
-        description: "Only 5% are free. The node rejects new messages with DISK_LOW."
+        summary: "Free disk space on node roost-0:7600 is below the reserve."
+        description: "Only 5% is free. The node is rejecting new messages with DISK_LOW."
         runbook: "docs/RUNBOOK.md#roostdiskfull"
   - eval_time: 15m
     alertname: RoostDiskFull
-# The disk loses 8 GB an hour of its 100 GB until room is made at 9 h.
+# A 100 GB disk fills at 8 GB per hour until space is freed at 9 h.
 - interval: 5m
   input_series:
   - series: 'roost_storage_disk_free_ratio{job="roost",instance="roost-0:7600"}'
@@ -417,12 +419,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
-        summary: "The disk of node roost-0:7600 will be full within a day."
-        description: "The free space has shrunk at that rate for 6 hours."
+        summary: "The disk on node roost-0:7600 will be full within a day."
+        description: "This prediction is based on the last 6 hours of disk usage."
         runbook: "docs/RUNBOOK.md#roostdiskfilling"
   - eval_time: 10h
     alertname: RoostDiskFilling
-# A comparison finds a difference at 10 min.
+# A consistency check finds a mismatch at 10 min.
 - interval: 1m
   input_series:
   - series: 'roost_replica_consistency_checks_total{result="mismatch",job="roost",instance="roost-0:7600"}'
@@ -433,14 +435,15 @@ tests:
   - eval_time: 90m
     alertname: RoostReplicasDiffer
     exp_alerts:
-    - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
+    - exp_labels: {job: roost, instance: roost-0:7600, result: mismatch, severity: critical}
       exp_annotations:
-        summary: "A replica on node roost-0:7600 has another state than a replica of the same shard."
-        description: "This is a bug, or damage that no checksum has found. The node's log names the shard."
+        summary: "A replica on node roost-0:7600 has diverged from another replica of the same shard."
+        description: "The cause is a bug or silent corruption. The node's log identifies the shard."
         runbook: "docs/RUNBOOK.md#roostreplicasdiffer"
   - eval_time: 150m
     alertname: RoostReplicasDiffer
-# The backup is 25 hours old at first, and a new one is made after 2 hours. One node is cut off, and does not learn of it.
+# The backup starts out 25 hours old, and a new one is taken after 2 hours. One node is partitioned
+# and does not see it.
 - interval: 1m
   input_series:
   - series: 'roost_node_backup_age_seconds{job="roost",instance="roost-0:7600"}'
@@ -455,12 +458,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
-        summary: "The newest complete backup is older than 26 hours."
-        description: "A restoration would undo all that has happened since."
+        summary: "The latest complete backup is more than 26 hours old."
+        description: "A restore would lose all changes made since then."
         runbook: "docs/RUNBOOK.md#roostbackupold"
   - eval_time: 130m
     alertname: RoostBackupOld
-# The bucket drops one request at 5 min, and is gone from 30 min to 60 min.
+# The bucket drops one request at 5 min, and is down from 30 min to 60 min.
 - interval: 1m
   input_series:
   - series: 'roost_media_tiering_failures_total{job="roost",instance="roost-0:7600"}'
@@ -473,12 +476,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
-        summary: "Node roost-0:7600 cannot move files of users to the S3 bucket."
-        description: "They stay on the nodes' disks, and some may not be downloaded. The log has the bucket's answers."
+        summary: "Node roost-0:7600 cannot move user files to the S3 bucket."
+        description: "Files remain on the nodes' disks, and some downloads may fail. Check the log for the bucket's responses."
         runbook: "docs/RUNBOOK.md#roostbucketfails"
   - eval_time: 100m
     alertname: RoostBucketFails
-# A person mistypes a phone number at 5 min. The provider is dead from 30 min to 60 min.
+# A user mistypes a phone number at 5 min. The provider is down from 30 min to 60 min.
 - interval: 1m
   input_series:
   - series: 'roost_sms_messages_total{job="roost",instance="roost-0:7600",result="sent"}'
@@ -495,12 +498,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
-        summary: "Text messages with PINs are not sent."
-        description: "Most attempts to send one fail, so sign-up does not work. The log has the provider's answers."
+        summary: "PINs cannot be sent by SMS."
+        description: "Most attempts are failing, so users cannot sign up. Check the log for the provider's responses."
         runbook: "docs/RUNBOOK.md#roostsmsfail"
   - eval_time: 80m
     alertname: RoostSmsFail
-# Apps are removed from phones all the time. A push service is dead from 30 min to 60 min.
+# Users uninstall apps all the time. A push service is down from 30 min to 60 min.
 - interval: 1m
   input_series:
   - series: 'roost_push_notifications_total{job="roost",instance="roost-0:7600",result="sent"}'
@@ -517,8 +520,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
-        summary: "Push services do not wake devices."
-        description: "Most wake-ups fail, so phones that sleep get their messages late. The log has the services' answers."
+        summary: "Push notifications are failing."
+        description: "Most attempts are failing, so sleeping phones receive messages late. Check the log for the push services' responses."
         runbook: "docs/RUNBOOK.md#roostpushfail"
   - eval_time: 80m
     alertname: RoostPushFail

@@ -1,7 +1,8 @@
-# A backup every day (docs/BACKUPS.md). The admin port is open only inside a pod, so the job runs the command there, with the bucket's
-# keys from the secret roost-bucket. It hands over the key of the backups, which no node stores.
+# Daily backup (see docs/BACKUPS.md). The admin port is reachable only from inside a pod, so the job
+# runs the command there, with the bucket credentials from the roost-bucket Secret. The job supplies
+# the backup key, which is never stored on a node.
 #
-#   roost token > backup.key        # keep a copy of it outside of Kubernetes
+#   roost token > backup.key        # store a copy outside Kubernetes
 #   kubectl --namespace roost create secret generic roost-backup --from-file=key=backup.key --from-literal=repository=s3://bucket/roost
 #   kubectl --namespace roost exec --stdin roost-0 -- /roost backup init s3://bucket/roost --key-file /dev/stdin < backup.key
 #   kubectl --namespace roost apply --filename deploy/kubernetes/backup.yaml

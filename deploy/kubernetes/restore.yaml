@@ -1,15 +1,16 @@
-# Restores the newest backup onto the volume of the first pod (docs/BACKUPS.md). Use a namespace without pods and volumes of Roost, with
-# the secrets roost-bucket and roost-backup. Set the image, the size of the volume and the settings below, and then:
+# Restores the latest backup to the first pod's volume (see docs/BACKUPS.md). The namespace must
+# contain the roost-bucket and roost-backup Secrets, and no Roost pods or volumes. Set the image,
+# the volume size and the settings below, and then run:
 #
 #   kubectl --namespace roost apply --filename deploy/kubernetes/restore.yaml
-#   kubectl --namespace roost logs --follow job/roost-restore     # again, if it says that the container is waiting to start
+#   kubectl --namespace roost logs --follow job/roost-restore     # retry if still starting
 #
-# When it has printed "restored backup":
+# Once it prints "restored backup", run:
 #
 #   kubectl --namespace roost delete job roost-restore
 #
-# Then create the cluster as always, and apply backup.yaml again. The other pods join the first one. They are ready before they have
-# their replicas: `roost status` shows how far they are.
+# Then create the cluster as usual, and reapply backup.yaml. The other pods join the first one. They
+# become ready before they have received their replicas, so check progress with `roost status`.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -47,11 +48,11 @@ spec:
         - --key-file=/backup/key
         - --set=name=roost-0
         - --set=data_dir=/var/lib/roost
-        # If the nodes have this setting:
+        # If the nodes use this setting:
         # - --set=media.bucket=s3://bucket/files
-        # The audit logs of the old nodes, as one more file in the secret roost-backup:
+        # The old nodes' audit logs, as an additional file in the roost-backup Secret:
         # - --replay=/backup/admin.log
-        # If the repository has backups of several clusters:
+        # If the repository contains backups from several clusters:
         # - --cluster=1a2b3c4d
         env:
         - name: REPOSITORY

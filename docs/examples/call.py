@@ -1,4 +1,4 @@
-"""Calls any method of a Roost node by server reflection, as grpcurl does: no generated code, JSON in and out.
+"""Calls any Roost method through server reflection, like grpcurl, with JSON input and output.
 
     pip install grpcio grpcio-reflection
     python docs/examples/call.py --ca .roost/tls.crt 127.0.0.1:7401                 # lists services and methods
@@ -7,11 +7,12 @@
     python docs/examples/call.py 127.0.0.1:7651 roost.admin.v1.Admin/Status '{}' \
         -H "authorization: Bearer $(cat .roost/admin.token)"
 
-`roost dev --tls` writes `.roost/tls.crt`. Leave out `--ca` for a port without TLS: those of `roost dev` without `--tls`, and all
-ports for administrators. For a certificate of a public authority, write `https://HOST:PORT`.
+`roost dev --tls` writes `.roost/tls.crt`. Omit `--ca` for plaintext ports: the admin ports, and
+all ports of `roost dev` without `--tls`. For a certificate from a public CA, use
+`https://HOST:PORT`.
 
-A method that takes a stream gets one message per JSON argument, and then the end of the stream. Every answer is
-printed as one JSON object. Exit codes: 0 done, 1 the call failed, 64 usage.
+For a streaming method, each JSON argument is sent as one message, and the stream is then closed.
+Each response is printed as one JSON object. Exit codes: 0 success, 1 call failed, 64 usage error.
 """
 
 import argparse
@@ -22,7 +23,7 @@ import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
 from grpc_reflection.v1alpha import reflection_pb2 as reflection
 
-# The messages are those of v1alpha, to which the Python package still keeps; the service is v1.
+# The Python package only has the v1alpha messages, which also work with the v1 service.
 REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
 
 
@@ -43,16 +44,16 @@ def services(channel):
     return [service.name for service in listed.list_services_response.service]
 
 
-def load(channel, pool, request, known):
-    """Adds the files that a reflection request names, what they import first."""
+def load(channel, pool, request, loaded):
+    """Adds the files returned by a reflection request to the pool, dependencies first."""
     for serialized in reflect(channel, request).file_descriptor_response.file_descriptor_proto:
         file = descriptor_pb2.FileDescriptorProto.FromString(serialized)
-        if file.name in known:
+        if file.name in loaded:
             continue
-        known.add(file.name)
+        loaded.add(file.name)
         for dependency in file.dependency:
-            if dependency not in known:
-                load(channel, pool, reflection.ServerReflectionRequest(file_by_filename=dependency), known)
+            if dependency not in loaded:
+                load(channel, pool, reflection.ServerReflectionRequest(file_by_filename=dependency), loaded)
         pool.Add(file)
 
 
@@ -70,18 +71,18 @@ def list_all(channel):
                   f" returns ({streams[1]}{method.output_type.full_name})")
 
 
-def call(channel, path, texts, headers):
+def call(channel, path, payloads, headers):
     service_name, _, method_name = path.partition("/")
     method = service(channel, service_name).methods_by_name[method_name]
     request_type = message_factory.GetMessageClass(method.input_type)
     response_type = message_factory.GetMessageClass(method.output_type)
-    requests = [json_format.Parse(text, request_type(), descriptor_pool=method.input_type.file.pool) for text in texts]
+    requests = [json_format.Parse(text, request_type(), descriptor_pool=method.input_type.file.pool) for text in payloads]
     stream = channel.stream_stream(
         f"/{path}",
         request_serializer=request_type.SerializeToString,
         response_deserializer=response_type.FromString,
     )
-    # On the wire a single message is a stream of one, so this serves all four kinds of methods.
+    # On the wire a single message is a stream of one, so this handles all four method types.
     for response in stream(iter(requests), metadata=headers):
         print(json.dumps(json_format.MessageToDict(response, preserving_proto_field_name=True)), flush=True)
 
@@ -98,10 +99,10 @@ def connect(server, ca):
 
 
 def main():
-    parser = argparse.ArgumentParser(description="Calls a method by server reflection.")
+    parser = argparse.ArgumentParser(description="Calls a method through server reflection.")
     parser.add_argument("server", help="[https://]host:port")
-    parser.add_argument("method", nargs="?", help="for example grpc.health.v1.Health/Check; without it all are listed")
-    parser.add_argument("json", nargs="*", help="the request, or the requests of a stream")
+    parser.add_argument("method", nargs="?", help="for example grpc.health.v1.Health/Check; omit to list all methods")
+    parser.add_argument("json", nargs="*", help="the request, or one per message for a stream")
     parser.add_argument("-H", "--header", action="append", default=[], help="name: value")
     parser.add_argument("--ca", help="trust only the certificates in this PEM file; implies https://")
     args = parser.parse_intermixed_args()

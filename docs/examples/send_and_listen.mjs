@@ -1,4 +1,5 @@
-// A Roost client in JavaScript: sends one message and prints its ticks, or receives messages and acknowledges them.
+// A Roost client in JavaScript that sends one message and prints its receipts, or receives and
+// acknowledges messages.
 //
 //     npm install --prefix target/javascript @grpc/grpc-js @grpc/proto-loader
 //     export ROOST_MODULES=target/javascript
@@ -6,16 +7,19 @@
 //         --to +4915100000002 "Good morning"
 //     node docs/examples/send_and_listen.mjs --credentials ~/.config/roost/+4915100000002/phone.json --count 1
 //
-// `roost register` writes the credentials file. The schema is read from this checkout, so there is no code to generate. A
-// server `https://HOST:PORT` is encrypted; `--ca FILE` names the certificates to trust, for example `--ca .roost/tls.crt` for
-// `roost dev --tls`.
+// `roost register` writes the credentials file. The schema is loaded from this checkout, so no code
+// generation is needed. An `https://HOST:PORT` server uses TLS. `--ca FILE` specifies the trusted
+// certificates, for example `--ca .roost/tls.crt` for `roost dev --tls`.
 //
-// It prints one JSON object per line: {"accepted": ID, "seq": N}, {"rejected": ID, "code": CODE}, {"tick": STATUS, "seq": N},
-// {"seq": N, "id": ID, "from": USER, "body": TEXT}. A message that another device of the user has sent has "to" instead of
-// "from", and does not count. With a message it ends after the tick "delivered". Exit codes: 0 done, 1 rejected or disconnected,
-// 4 time ran out, 64 usage.
+// The output is one JSON object per line: {"accepted": ID, "seq": N},
+// {"rejected": ID, "code": CODE}, {"tick": STATUS, "seq": N} or
+// {"seq": N, "id": ID, "from": USER, "body": TEXT}. A message sent by another of the user's devices
+// has "to" instead of "from" and does not count toward `--count`. When sending, the client exits
+// after the "delivered" receipt. Exit codes: 0 success, 1 rejected or disconnected, 4 timeout,
+// 64 usage error.
 //
-// It has one session and does not reconnect. send_and_listen.py does, and docs/PROTOCOL.md has all rules.
+// This example uses a single session. See send_and_listen.py for reconnection, and docs/PROTOCOL.md
+// for the full rules.
 
 import { randomBytes, randomUUID } from "node:crypto";
 import { readFileSync } from "node:fs";
@@ -46,7 +50,7 @@ const grpc = modules("@grpc/grpc-js");
 const loader = modules("@grpc/proto-loader");
 
 const schema = join(dirname(fileURLToPath(import.meta.url)), "../../proto/api");
-// Numbers of 64 bits become text, because JavaScript would round them.
+// Decode 64-bit integers as strings, because JavaScript numbers would lose precision.
 const definition = loader.loadSync("roost/v1/messaging.proto", {
   includeDirs: [schema], keepCase: true, longs: String, enums: String, defaults: true, oneofs: true,
 });
@@ -54,115 +58,115 @@ const { Messaging } = grpc.loadPackageDefinition(definition).roost.v1;
 
 const [address, scheme] = options.server.split("://").reverse();
 const isEncrypted = options.ca || scheme === "https";
-// Never falls back to a connection without TLS: the first frame holds the device's key.
-const trust = isEncrypted
+// Never fall back to plaintext, because the first frame contains the device key.
+const channelCredentials = isEncrypted
   ? grpc.credentials.createSsl(options.ca && readFileSync(options.ca))
   : grpc.credentials.createInsecure();
-const session = new Messaging(address.replace(/\/$/, ""), trust, { "grpc.keepalive_time_ms": 10_000 }).Session();
+const session = new Messaging(address.replace(/\/$/, ""), channelCredentials, { "grpc.keepalive_time_ms": 10_000 }).Session();
 
-const show = (line) => console.log(JSON.stringify(line));
+const printJson = (line) => console.log(JSON.stringify(line));
 const count = Number(options.count);
 let received = 0;
-let isTicked = text === undefined;
+let hasReceipt = text === undefined;
 let exitCode = 1;
 let serverTime;
-/** The message's place in the recipient's queue, once it is accepted. */
-let place;
-/** Receipts that came before the answer. */
-const early = [];
+/** The message's cursor in the recipient's queue, once it is accepted. */
+let messageRef;
+/** Receipts that arrived before the send response. */
+const earlyReceipts = [];
 
-/** Ends this side of the stream once there is nothing left to wait for. The server answers, and then ends its side. */
+/** Half-closes the stream when done. The server finishes responding, then closes its side. */
 function endIfDone() {
-  if (isTicked && received >= count) {
+  if (hasReceipt && received >= count) {
     exitCode = 0;
     session.end();
   }
 }
 
-function welcome(welcome) {
+function handleWelcome(welcome) {
   serverTime = welcome.server_time_ms;
   if (count > 0) {
-    // The server hands out the queue once it has heard that the client is still there.
+    // With on_first_frame, delivery starts after the client's next frame.
     session.write({ ping: {} });
     send();
   }
 }
 
-/** Called when this session gets all ticks from now on. */
+/** Sends the message. Called once the session is guaranteed to receive all later receipts. */
 function send() {
   if (text === undefined) {
     return;
   }
-  // Each run has a chain of its own, whose positions begin with 1.
-  const chain = (randomBytes(8).readBigUInt64BE() >> 1n) + 1n;
-  const place = { producer_id: chain.toString(), position: "1", sent_at_ms: serverTime };
-  session.write({ send: { id: randomUUID(), to: options.to, kind: "KIND_TEXT", body: Buffer.from(text), ...place } });
+  // Each run uses a new producer id, whose positions start at 1.
+  const producerId = (randomBytes(8).readBigUInt64BE() >> 1n) + 1n;
+  const ordering = { producer_id: producerId.toString(), position: "1", sent_at_ms: serverTime };
+  session.write({ send: { id: randomUUID(), to: options.to, kind: "KIND_TEXT", body: Buffer.from(text), ...ordering } });
 }
 
-function answer({ id, message_ref: accepted, error }) {
+function handleResponse({ id, message_ref: accepted, error }) {
   if (error) {
-    show({ rejected: id, code: error.code });
+    printJson({ rejected: id, code: error.code });
     session.end();
     return;
   }
-  place = accepted;
-  show({ accepted: id, seq: Number(place.seq) });
-  early.forEach(tick);
+  messageRef = accepted;
+  printJson({ accepted: id, seq: Number(messageRef.seq) });
+  earlyReceipts.forEach(handleReceipt);
   endIfDone();
 }
 
-/** A receipt tells the status of many messages: of all up to a seq, apart from lost ones, or of some ranges. */
-function tick(receipt) {
-  if (!place) {
-    early.push(receipt);
+/** A receipt covers either all messages up to a seq (except lost ones) or explicit ranges. */
+function handleReceipt(receipt) {
+  if (!messageRef) {
+    earlyReceipts.push(receipt);
     return;
   }
-  const seq = BigInt(place.seq);
+  const seq = BigInt(messageRef.seq);
   const isIn = (ranges) => ranges.some(({ first, last }) => BigInt(first) <= seq && seq <= BigInt(last));
-  const isMeant = isIn([{ first: "1", last: receipt.up_to_seq }, ...receipt.exactly]) && !isIn(receipt.lost);
-  if (isMeant && receipt.peer === options.to && receipt.incarnation === place.incarnation) {
-    show({ tick: receipt.status.replace("STATUS_", "").toLowerCase(), seq: Number(seq) });
-    isTicked = true;
+  const isCovered = isIn([{ first: "1", last: receipt.up_to_seq }, ...receipt.ranges]) && !isIn(receipt.lost);
+  if (isCovered && receipt.peer === options.to && receipt.incarnation === messageRef.incarnation) {
+    printJson({ tick: receipt.status.replace("STATUS_", "").toLowerCase(), seq: Number(seq) });
+    hasReceipt = true;
   }
 }
 
-function receipts({ receipts }) {
-  receipts.forEach(tick);
+function handleReceipts({ receipts }) {
+  receipts.forEach(handleReceipt);
   if (count > 0 && receipts.length > 0) {
     session.write({ receipt_ack: { revision: receipts.at(-1).revision } });
   }
   endIfDone();
 }
 
-function entries({ incarnation, entries, skipped }) {
+function handleEntries({ incarnation, entries, skipped }) {
   let last = 0n;
   for (const { seq, envelope } of entries) {
     last = BigInt(seq);
     if (envelope.kind === "KIND_NOTICE") {
-      continue; // News about the account.
+      continue; // Account update.
     }
     const { id, from, to } = envelope;
-    // With `to`, another device of this user has sent it.
-    show({ seq: Number(seq), id, ...(to ? { to } : { from }), body: envelope.body.toString() });
+    // If `to` is set, another of this user's devices sent the message.
+    printJson({ seq: Number(seq), id, ...(to ? { to } : { from }), body: envelope.body.toString() });
     received += to ? 0 : 1;
   }
   for (const range of skipped) {
     last = BigInt(range.last) > last ? BigInt(range.last) : last;
   }
-  // Only now: what is acknowledged is deleted.
+  // Acknowledge only after processing, because acked entries are deleted.
   session.write({ ack: { cursor: { incarnation, seq: last.toString() } } });
   endIfDone();
 }
 
 session.on("data", (frame) => {
   if (session.writableEnded && frame.frame !== "goodbye") {
-    return; // It comes again in the next session, because it is not acknowledged.
+    return; // Unacknowledged frames are redelivered in the next session.
   }
   switch (frame.frame) {
-    case "welcome": return welcome(frame.welcome);
-    case "send": return answer(frame.send);
-    case "entries": return entries(frame.entries);
-    case "receipts": return receipts(frame.receipts);
+    case "welcome": return handleWelcome(frame.welcome);
+    case "send": return handleResponse(frame.send);
+    case "entries": return handleEntries(frame.entries);
+    case "receipts": return handleReceipts(frame.receipts);
     case "watching": return send();
     case "goodbye": return console.error(`${frame.goodbye.error?.code}: ${frame.goodbye.error?.message}`);
   }
@@ -176,6 +180,7 @@ setTimeout(() => process.exit(4), Number(options.timeout) * 1000);
 
 const { user, device, key } = JSON.parse(readFileSync(options.credentials, "utf8"));
 const hello = { user, device, key: Buffer.from(key, "base64"), client: "send_and_listen.mjs" };
-// `attach` receives the queue and the receipts. `watch` receives only receipts, beside any other session of the device.
-const wish = count > 0 ? { attach: { window_entries: 256, on_first_frame: true } } : { watch: true };
-session.write({ hello: { ...hello, ...wish } });
+// `attach` receives the queue and the receipts. `watch` receives only receipts, and can run
+// alongside the device's other sessions.
+const mode = count > 0 ? { attach: { window_entries: 256, on_first_frame: true } } : { watch: true };
+session.write({ hello: { ...hello, ...mode } });

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Sends or receives messages over XMPP with slixmpp, a library that knows nothing of Roost.
+"""Sends or receives messages over XMPP with slixmpp, a generic XMPP library.
 
     pip install slixmpp
     roost device password --as +4915100000001 --device desktop      # prints the password
@@ -8,8 +8,9 @@
     xmpp.py --address +4915100000001@localhost --to +4915100000002@localhost "Good morning"
     xmpp.py --address +4915100000002@localhost --count 1
 
-Sending prints a line for each message when it is on the disks of a majority (one tick), and one when it is delivered (two
-ticks). Receiving prints each message and ends after `--count` messages.
+When sending, it prints one line when a message is fsynced on a majority of replicas (one tick) and
+another when it is delivered (two ticks). When receiving, it prints each message and exits after
+`--count` messages.
 """
 
 import argparse
@@ -21,11 +22,11 @@ import sys
 import slixmpp
 
 
-def parse():
+def parse_args():
     parser = argparse.ArgumentParser(description="Send or receive messages over XMPP.")
     parser.add_argument("--address", required=True, help="PHONE@DOMAIN")
     parser.add_argument("--server", default="127.0.0.1:7801", help="HOST:PORT")
-    parser.add_argument("--ca", help="file with the authorities that may have signed the server's certificate")
+    parser.add_argument("--ca", help="CA file used to verify the server's certificate")
     parser.add_argument("--to", help="send to this address")
     parser.add_argument("--count", type=int, default=1, help="how many messages to receive")
     parser.add_argument("--timeout", type=float, default=30)
@@ -39,17 +40,17 @@ class Client(slixmpp.ClientXMPP):
         self.options = options
         self.done = asyncio.get_event_loop().create_future()
         self.ca_certs = options.ca
-        # Ask the server after each message whether it is accepted, and the recipient for a receipt.
+        # Request a server ack and a delivery receipt for every message.
         self.register_plugin("xep_0198", {"window": 1})
         self.register_plugin("xep_0184", {"auto_request": True})
         self.register_plugin("xep_0199")
         self.register_plugin("xep_0203")
-        self.waiting = {}
+        self.pending = {}
         self.add_event_handler("session_start", self.start)
         self.add_event_handler("failed_all_auth", lambda _: self.fail("wrong address or password"))
         self.add_event_handler("stanza_acked", self.accepted)
         self.add_event_handler("receipt_received", self.delivered)
-        self.add_event_handler("disconnected", lambda why: self.fail(f"the connection is lost: {why}"))
+        self.add_event_handler("disconnected", lambda reason: self.fail(f"connection lost: {reason}"))
         self.add_event_handler("message_error", lambda error: self.fail(error["error"]["condition"]))
         if not options.to:
             self.add_event_handler("message", self.received)
@@ -58,18 +59,18 @@ class Client(slixmpp.ClientXMPP):
         self.send_presence()
         for text in self.options.message:
             message = self.make_message(self.options.to, text, mtype="chat")
-            self.waiting[message["id"]] = text
+            self.pending[message["id"]] = text
             message.send()
 
     def accepted(self, stanza):
-        if stanza["id"] in self.waiting:
+        if stanza["id"] in self.pending:
             print(json.dumps({"accepted": stanza["id"]}), flush=True)
 
     def delivered(self, receipt):
-        if self.waiting.pop(receipt["receipt"], None) is None:
+        if self.pending.pop(receipt["receipt"], None) is None:
             return
         print(json.dumps({"delivered": receipt["receipt"]}), flush=True)
-        if not self.waiting:
+        if not self.pending:
             self.finish()
 
     def received(self, message):
@@ -87,13 +88,13 @@ class Client(slixmpp.ClientXMPP):
         if not self.done.done():
             self.done.set_result(None)
 
-    def fail(self, why):
+    def fail(self, reason):
         if not self.done.done():
-            self.done.set_exception(RuntimeError(why))
+            self.done.set_exception(RuntimeError(reason))
 
 
 async def main():
-    options = parse()
+    options = parse_args()
     client = Client(options)
     host, port = options.server.rsplit(":", 1)
     client.connect(host, int(port))
@@ -107,4 +108,4 @@ if __name__ == "__main__":
     try:
         asyncio.run(main())
     except (RuntimeError, asyncio.TimeoutError) as error:
-        sys.exit(f"xmpp.py: {error or 'nothing arrived in time'}")
+        sys.exit(f"xmpp.py: {error or 'timed out'}")

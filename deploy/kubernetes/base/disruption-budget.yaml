@@ -1,4 +1,4 @@
-# Draining hosts takes one node at a time, so that each shard keeps its majority.
+# Evict one node at a time when draining hosts, so that every shard keeps its majority.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

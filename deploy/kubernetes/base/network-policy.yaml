@@ -1,5 +1,5 @@
-# Only Roost's own pods reach the peer port. Clients reach the ports for clients from everywhere, and anything in the cluster may
-# scrape metrics.
+# Only Roost pods can reach the peer port. The client ports are open to everyone, and anything in
+# the cluster can scrape metrics.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,5 +1,5 @@
-# For clients. To open it to the outside, set `externalTrafficPolicy: Local` beside `type: LoadBalancer`, or all clients would seem to
-# have the hosts' addresses.
+# Service for clients. To expose it externally, set both `type: LoadBalancer` and
+# `externalTrafficPolicy: Local`. Otherwise, all clients appear to come from the hosts' addresses.
 apiVersion: v1
 kind: Service
 metadata:
@@ -20,7 +20,7 @@ spec:
     port: 5223
     targetPort: xmpps
 ---
-# Names of the single pods, for each other. Founding a cluster needs the names before any pod is ready.
+# Per-pod DNS names for peer traffic. Bootstrap needs them before any pod is ready.
 apiVersion: v1
 kind: Service
 metadata:

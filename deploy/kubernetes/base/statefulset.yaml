@@ -5,15 +5,15 @@ metadata:
 spec:
   serviceName: roost-peers
   replicas: 1
-  # A cluster is founded when all its nodes have answered each other, so they must start together.
+  # Bootstrap requires all initial nodes to reach each other, so they must start in parallel.
   podManagementPolicy: Parallel
   template:
     spec:
-      # A node takes clients for 10 s more (drain_after_ms), and moves its sessions and leaderships within another 10 s. The rest is for
-      # the last sync and for closing the store.
+      # A node accepts clients for another 10 s (drain_after_ms), then transfers its sessions and
+      # leadership within 10 s. The rest is for the final sync and closing the store.
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
-      # Variables of Services such as ROOST_PORT would look like settings.
+      # Service variables such as ROOST_PORT would be mistaken for settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -28,7 +28,7 @@ spec:
         image: roost
         args: [node]
         env:
-        # Here and not among the arguments, so that `kubectl exec POD -- /roost doctor` finds it, too.
+        # Not an argument, so that `kubectl exec POD -- /roost doctor` also picks it up.
         - name: ROOST_CONFIG
           value: /etc/roost/roost.toml
         - name: POD_NAME
@@ -37,9 +37,10 @@ spec:
               fieldPath: metadata.name
         - name: ROOST__NAME
           value: $(POD_NAME)
-        # Copies of a shard are in different zones, and on different hosts. Kubernetes tells pods their zone from version 1.35 on. Before,
-        # they only know their host, and with more pods than zones a shard may have two copies in one zone. To ask the API for it, pods
-        # would need the right to read all hosts.
+        # A shard's replicas are spread across zones and hosts. Kubernetes 1.35 and later exposes
+        # the zone to pods. On earlier versions, pods know only their host, so with more pods than
+        # zones a shard may have two replicas in one zone. Querying the API for the zone would
+        # require permission to read all Node objects.
         - name: POD_ZONE
           valueFrom:
             fieldRef:
@@ -50,10 +51,10 @@ spec:
               fieldPath: spec.nodeName
         - name: ROOST_CLUSTER__ZONE
           value: $(POD_ZONE)/$(POD_HOST)
-        # The first pod founds the cluster, and others join it.
+        # The first pod bootstraps the cluster, and the others join it.
         - name: ROOST_CLUSTER__INITIAL_NODES
           value: roost-0.roost-peers:7500
-        # A pod's address changes with each start, its name does not.
+        # A pod's IP address changes on every restart, but its DNS name is stable.
         - name: ROOST_ADVERTISE__PEER
           value: $(POD_NAME).roost-peers:7500
         - name: ROOST_CLUSTER__TOKENS
@@ -66,7 +67,7 @@ spec:
           value: /var/lib/roost/admin.token
         - name: XDG_CONFIG_HOME
           value: /tmp
-        # The keys of an S3 bucket for files of users, see media.bucket.
+        # Credentials for the S3 bucket that stores user files. See media.bucket.
         envFrom:
         - secretRef:
             name: roost-bucket
@@ -84,14 +85,15 @@ spec:
           containerPort: 7500
         - name: http
           containerPort: 7600
-        # A node with much to recover may take minutes until its store is open.
+        # Opening the store can take minutes if there is a lot to recover.
         startupProbe:
           httpGet:
             path: /healthz
             port: http
           periodSeconds: 2
           failureThreshold: 300
-        # Fails when the disk has hung for over 60 s. A new process helps then, or the pod shows that the disk is dead.
+        # Fails when the disk has been stalled for over 60 s. A restart either fixes the problem or
+        # makes the disk failure visible.
         livenessProbe:
           httpGet:
             path: /healthz
@@ -99,8 +101,10 @@ spec:
           periodSeconds: 10
           timeoutSeconds: 5
           failureThreshold: 3
-        # Fails while the node waits for others or catches up. Restarting it would not help, so liveness does not ask this. A pod that
-        # stops fails at once. It is believed after 10 s, because until then load balancers outside may still send clients.
+        # Fails while the node is waiting for peers or catching up. A restart would not help, so the
+        # liveness probe does not check this. A terminating pod fails the probe immediately, but is
+        # marked unready only after 10 s, because external load balancers may send clients until
+        # then.
         readinessProbe:
           httpGet:
             path: /readyz
@@ -112,7 +116,7 @@ spec:
           requests:
             cpu: 500m
             memory: 512Mi
-          # Three quarters are for sessions, and bound their number: 28,086 with 2 GiB.
+          # Sessions can use three quarters of this, which limits them to 28,086 with 2 GiB.
           limits:
             memory: 2Gi
         securityContext:
@@ -135,23 +139,23 @@ spec:
         - name: push
           mountPath: /etc/roost-push
           readOnly: true
-        # Credentials that `roost account add` writes in a pod. They are gone with the pod.
+        # Credentials written by `roost account add` in a pod. They are deleted with the pod.
         - name: tmp
           mountPath: /tmp
       volumes:
       - name: config
         configMap:
           name: roost
-      # The certificate for clients, for instance of cert-manager.
+      # The client-facing certificate, for example from cert-manager.
       - name: tls
         secret:
           secretName: roost-tls
-      # The secret of the provider of text messages, for sign-up.
+      # The SMS provider's secret, for sign-up.
       - name: sms
         secret:
           secretName: roost-sms
           optional: true
-      # The keys of push services.
+      # Push service keys.
       - name: push
         secret:
           secretName: roost-push
@@ -159,7 +163,7 @@ spec:
       - name: tmp
         emptyDir:
           sizeLimit: 16Mi
-  # A volume is a replica's vote and messages: it outlives its pod, also when there are fewer pods.
+  # A volume holds replicas' votes and messages, so it outlives its pod, even after a scale-down.
   volumeClaimTemplates:
   - metadata:
       name: data

@@ -5,8 +5,9 @@ metadata:
 spec:
   template:
     spec:
-      # Two nodes on one host would lose their majority together. More pods than hosts share them evenly. A host that is cordoned does
-      # not count then, unless fewer than three are left: a pod waits for it.
+      # If two nodes shared a host, its failure would cost their shards a majority. When there are
+      # more pods than hosts, they are spread evenly. Cordoned hosts are ignored, unless fewer than
+      # three hosts remain, in which case a pod stays pending.
       topologySpreadConstraints:
       - topologyKey: kubernetes.io/hostname
         maxSkew: 1

@@ -1,4 +1,4 @@
-# Three nodes on three hosts: each message is on three disks, and any host may fail.
+# Three nodes on three hosts. Each message is stored on three disks, so any one host can fail.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base]

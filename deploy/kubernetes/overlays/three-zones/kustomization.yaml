@@ -1,7 +1,7 @@
-# Three nodes in three zones: each message is in all three, and any zone may fail.
+# Three nodes in three zones. Each message is stored in all three, so any one zone can fail.
 #
-# There is one StatefulSet for all zones. With one for each, an update would restart all zones at once, because StatefulSets do not
-# wait for each other.
+# A single StatefulSet spans all zones. StatefulSets roll out independently, so with one per zone an
+# update would restart all zones at the same time.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../three-nodes]
