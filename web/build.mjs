@@ -91,7 +91,8 @@ const packed = execFileSync(
   ['pack', '--json', '--ignore-scripts', '--pack-destination', resolve(out)],
   { cwd: 'client', env },
 )
-// Lockfiles need the versioned name, which after an upgrade either has the same content or is gone.
+// Also publish under a fixed name. Lockfiles should use the versioned name, because that file never
+// changes: an upgrade either keeps it or removes it.
 cpSync(join(out, JSON.parse(packed)[0].filename), join(out, 'roost-client.tgz'))
 
 let bytes = 0

@@ -8,7 +8,7 @@ if (lint.status !== 0) process.exit(lint.status ?? 1)
 
 const directory = 'client/tests'
 const entries = readdirSync(directory).filter((file) => file.endsWith('.test.ts'))
-// Node.js skips test files under node_modules.
+// Bundle the tests outside node_modules, because Node.js skips test files there.
 const outdir = 'bundled-tests'
 rmSync(outdir, { recursive: true, force: true })
 await build({

@@ -322,8 +322,8 @@ impl Admin {
         Ok(self.call_set_node_state(request).await?.node)
     }
 
-    /// Returns the data that each shard with a replica on this node would lose with the node's
-    /// disk. This is a dry run.
+    /// Returns the data that each shard with a replica on this node would lose if the node's disk
+    /// were lost. This is a dry run.
     ///
     /// # Errors
     /// [`AdminError::Rejected`] with `NOT_FOUND` if no node has this name or id, or `INVALID` if
@@ -383,10 +383,10 @@ impl Admin {
     /// [`AdminError::Rejected`] with `FORBIDDEN` if a node is down or supports a lower level than
     /// the others.
     pub async fn finish_upgrade(&self) -> Result<u32, AdminError> {
-        let finished = self.call(FinishUpgradeRequest {}, async |mut client, request| {
+        let response = self.call(FinishUpgradeRequest {}, async |mut client, request| {
             client.finish_upgrade(request).await
         });
-        Ok(finished.await?.active_level)
+        Ok(response.await?.active_level)
     }
 
     /// Revokes this client's admin token. Each node writes the new token to its data directory.

@@ -41,7 +41,7 @@ pub(crate) enum ProfileKind {
 /// A running perf process.
 pub(crate) struct Recording {
     perf: Child,
-    flame: FlameGraph,
+    flame_graph: FlameGraph,
 }
 
 impl FlameGraph {
@@ -73,7 +73,10 @@ impl FlameGraph {
             .stdout(Stdio::null());
         let perf = perf.spawn().context("failed to start perf")?;
         let flame = self.clone();
-        Ok(Recording { perf, flame })
+        Ok(Recording {
+            perf,
+            flame_graph: flame,
+        })
     }
 
     /// Returns the path of perf's output file.
@@ -100,7 +103,7 @@ impl Recording {
                 "comm,ip,sym",
                 "--input",
             ])
-            .arg(self.flame.perf_data_path())
+            .arg(self.flame_graph.perf_data_path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()?;
@@ -111,8 +114,8 @@ impl Recording {
             "perf failed to read its recording"
         );
         ensure!(!stacks.is_empty(), "perf recorded no samples");
-        std::fs::remove_file(self.flame.perf_data_path())?;
-        let resource = match self.flame.kind {
+        std::fs::remove_file(self.flame_graph.perf_data_path())?;
+        let resource = match self.flame_graph.kind {
             ProfileKind::Cpu => "CPU time",
             ProfileKind::Allocations => "allocations",
         };
@@ -120,7 +123,7 @@ impl Recording {
         let mut renderer = Command::new(FLAMEGRAPH_SCRIPT)
             .args(["--minwidth", "2", "--width", "1600", "--title", &title])
             .stdin(Stdio::piped())
-            .stdout(File::create(&self.flame.svg)?)
+            .stdout(File::create(&self.flame_graph.svg)?)
             .spawn()
             .with_context(|| format!("failed to start {FLAMEGRAPH_SCRIPT}"))?;
         let mut stdin = renderer.stdin.take().context("stdin is piped")?;

@@ -20,8 +20,8 @@ type Counts = Vec<(u64, u64)>;
 
 impl Default for Latencies {
     fn default() -> Self {
-        let empty = Histogram::new_with_bounds(1, MICROS_MAX, SIGNIFICANT_DIGITS);
-        Self(empty.expect("the histogram range is valid"))
+        let histogram = Histogram::new_with_bounds(1, MICROS_MAX, SIGNIFICANT_DIGITS);
+        Self(histogram.expect("the histogram range is valid"))
     }
 }
 
@@ -37,8 +37,8 @@ impl From<Counts> for Latencies {
 
 impl From<Latencies> for Counts {
     fn from(latencies: Latencies) -> Self {
-        let recorded = latencies.0.iter_recorded();
-        recorded
+        let buckets = latencies.0.iter_recorded();
+        buckets
             .map(|bucket| (bucket.value_iterated_to(), bucket.count_at_value()))
             .collect()
     }
@@ -76,13 +76,17 @@ mod tests {
         for millis in 1..=1000u64 {
             halves[(millis % 2) as usize].record(Duration::from_millis(millis));
         }
-        let mut all = Latencies::default();
+        let mut merged = Latencies::default();
         for half in halves {
-            all.merge(&serde_json::from_str(&serde_json::to_string(&half)?)?);
+            merged.merge(&serde_json::from_str(&serde_json::to_string(&half)?)?);
         }
         for (quantile, expected_ms) in [(0.5, 500.0), (0.99, 990.0), (1.0, 1000.0)] {
-            let error = (all.quantile_ms(quantile) - expected_ms).abs() / expected_ms;
-            assert!(error < 0.001, "{quantile}: {}", all.quantile_ms(quantile));
+            let error = (merged.quantile_ms(quantile) - expected_ms).abs() / expected_ms;
+            assert!(
+                error < 0.001,
+                "{quantile}: {}",
+                merged.quantile_ms(quantile)
+            );
         }
         Ok(())
     }

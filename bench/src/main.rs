@@ -2,7 +2,7 @@
 //!
 //! `bench run` is the coordinator. For each scenario ([`scenarios`], configured by [`plan`]), it
 //! starts an empty cluster of real node processes ([`roost`]), applies load from generator
-//! processes ([`generators`], [`load`]), and reads the nodes' OS counters ([`window`], [`procfs`]).
+//! processes ([`generator_fleet`], [`load`]), and reads the nodes' OS counters ([`measurement_window`], [`procfs`]).
 //! [`flame_graph`] attributes resource usage to functions. [`baselines`] runs other systems under
 //! the same loads, each over its own protocol ([`wire`]). Results ([`measurements`]) are medians,
 //! stored with the value of each run; [`report`] displays them, and [`tables`] writes them into the
@@ -13,9 +13,10 @@
 
 mod baselines;
 mod flame_graph;
-mod generators;
+mod generator_fleet;
 mod latency;
 mod load;
+mod measurement_window;
 mod measurements;
 mod plan;
 mod procfs;
@@ -26,7 +27,6 @@ mod scenarios;
 mod tables;
 mod target;
 mod users;
-mod window;
 mod wire;
 
 use std::path::PathBuf;
@@ -139,13 +139,13 @@ async fn run(args: &RunArgs) -> Result<()> {
     if let Some(document) = &args.table {
         return tables::write(document);
     }
-    let all = <Scenario as clap::ValueEnum>::value_variants();
-    let selected = if args.scenarios.is_empty() {
-        all
+    let all_scenarios = <Scenario as clap::ValueEnum>::value_variants();
+    let selected_scenarios = if args.scenarios.is_empty() {
+        all_scenarios
     } else {
         &args.scenarios
     };
-    for scenario in selected {
+    for scenario in selected_scenarios {
         measure(*scenario, args).await?;
     }
     Ok(())
@@ -161,7 +161,7 @@ async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
     let mut systems = vec![(roost, None)];
     systems.extend(baselines.map(|baseline| (baseline.name(), Some(baseline))));
     let is_selected =
-        |name: &str| args.systems.is_empty() || args.systems.iter().any(|s| s == name);
+        |name: &str| args.systems.is_empty() || args.systems.iter().any(|system| system == name);
     systems.retain(|(name, _)| is_selected(name));
     let mut measured: Vec<Vec<Run>> = vec![Vec::new(); systems.len()];
     for round in 1..=runs {
@@ -175,9 +175,9 @@ async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
                 report::print(&measured);
             }
             if let Some(file) = &args.json {
-                let all = measurements::merge(file, &measured)?;
+                let all_results = measurements::merge(file, &measured)?;
                 let page = args.html.as_deref();
-                page.map_or(Ok(()), |page| report::write(page, &all))?;
+                page.map_or(Ok(()), |page| report::write(page, &all_results))?;
             }
         }
     }

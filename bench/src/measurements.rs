@@ -26,7 +26,7 @@ pub(crate) struct Measurement {
     pub(crate) value: f64,
     /// The unit of all values.
     pub(crate) unit: String,
-    /// The value of each run, in run order. These show the noise.
+    /// The value of each run, in run order, to show the run-to-run variation.
     pub(crate) runs: Vec<f64>,
 }
 
@@ -42,8 +42,8 @@ impl Run {
 
     /// Returns the value of a metric.
     pub(crate) fn get(&self, metric: &str) -> Option<f64> {
-        let found = self.0.iter().find(|(name, _, _)| name == metric);
-        found.map(|(_, _, value)| *value)
+        let entry = self.0.iter().find(|(name, _, _)| name == metric);
+        entry.map(|(_, _, value)| *value)
     }
 
     /// Adds all metrics of another run, prepending `prefix` to their names.
@@ -92,16 +92,16 @@ pub(crate) fn median(values: &[f64]) -> f64 {
 
 /// Returns the measurement of a metric, if any.
 pub(crate) fn find<'a>(
-    all: &'a [Measurement],
+    measurements: &'a [Measurement],
     scenario: &str,
     system: &str,
     metric: &str,
 ) -> Option<&'a Measurement> {
-    all.iter().find(|one| {
+    measurements.iter().find(|measurement| {
         (
-            one.scenario.as_str(),
-            one.system.as_str(),
-            one.metric.as_str(),
+            measurement.scenario.as_str(),
+            measurement.system.as_str(),
+            measurement.metric.as_str(),
         ) == (scenario, system, metric)
     })
 }
@@ -113,21 +113,21 @@ pub(crate) fn find<'a>(
 /// Fails if the file is malformed or cannot be written.
 pub(crate) fn merge(file: &Path, new: &[Measurement]) -> Result<Vec<Measurement>> {
     let path = file.display();
-    let mut all: Vec<Measurement> = match fs::read(file) {
+    let mut merged: Vec<Measurement> = match fs::read(file) {
         Ok(bytes) => serde_json::from_slice(&bytes)
             .with_context(|| format!("{path} does not contain measurements"))?,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error).with_context(|| format!("failed to read {path}")),
     };
-    all.retain(|old| {
+    merged.retain(|old| {
         !new.iter()
             .any(|new| (&new.scenario, &new.system) == (&old.scenario, &old.system))
     });
-    all.extend_from_slice(new);
-    all.sort_by(|a, b| (&a.scenario, &a.system).cmp(&(&b.scenario, &b.system)));
-    let text = serde_json::to_string_pretty(&all)? + "\n";
+    merged.extend_from_slice(new);
+    merged.sort_by(|a, b| (&a.scenario, &a.system).cmp(&(&b.scenario, &b.system)));
+    let text = serde_json::to_string_pretty(&merged)? + "\n";
     fs::write(file, text).with_context(|| format!("failed to write {path}"))?;
-    Ok(all)
+    Ok(merged)
 }
 
 #[cfg(test)]
@@ -159,7 +159,7 @@ mod tests {
         fs::remove_file(&file)?;
         let values: Vec<_> = all
             .iter()
-            .map(|one| (one.scenario.as_str(), one.value))
+            .map(|measurement| (measurement.scenario.as_str(), measurement.value))
             .collect();
         assert_eq!(values, [("offline-accept", 1.0), ("online-delivery", 2.0)]);
         Ok(())

@@ -79,8 +79,8 @@ pub(crate) struct Plan {
     /// Body size in bytes for offline-accept.
     #[arg(long, default_value_t = 256, conflicts_with = "baselines")]
     pub(crate) body_bytes: usize,
-    /// Write a flame graph (SVG) of the nodes for offline-accept or online-delivery.
-    /// Profiling uses CPU, so results are not saved.
+    /// Write a flame graph (SVG) of the nodes for offline-accept or online-delivery. Profiling uses
+    /// CPU, so results are not saved.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["json", "baselines"])]
     flame: Option<PathBuf>,
     /// The resource that the flame graph profiles.
@@ -91,8 +91,8 @@ pub(crate) struct Plan {
         default_value = "cpu"
     )]
     flame_of: ProfileKind,
-    /// GiB of bodies per node at each restart in cold-restart, in ascending order. Defaults to
-    /// 1 and 5. All nodes share one disk.
+    /// GiB of bodies per node at each restart in cold-restart, in ascending order. Defaults to 1
+    /// and 5. All nodes share one disk.
     #[arg(long, value_delimiter = ',')]
     recover_gib: Vec<u64>,
     /// Directory for cluster data and logs. Emptied before each run and after each successful run.
@@ -114,7 +114,7 @@ impl Plan {
         Duration::from_secs(if self.quick { 2 } else { 5 })
     }
 
-    pub(crate) fn measure_duration(&self) -> Duration {
+    pub(crate) fn measurement_duration(&self) -> Duration {
         Duration::from_secs(if self.quick { 4 } else { 15 })
     }
 

@@ -46,8 +46,8 @@ fn process_usage(pid: u32) -> Result<Usage> {
     })
 }
 
-/// Parses fields 14 and 15. Counting starts after the command name, which may contain any
-/// character.
+/// Parses the CPU time from fields 14 and 15. Fields are counted from the end of the command name,
+/// because the name may contain any character.
 fn parse_cpu_time(stat: &str) -> Option<Duration> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);
@@ -59,16 +59,16 @@ fn parse_cpu_time(stat: &str) -> Option<Duration> {
 }
 
 fn parse_written_bytes(io: &str) -> Option<u64> {
-    let cancelled = parse_field(io, "cancelled_write_bytes:")?;
-    let written = io
+    let cancelled_bytes = parse_field(io, "cancelled_write_bytes:")?;
+    let written_bytes = io
         .lines()
         .find_map(|line| line.strip_prefix("write_bytes:"))?;
     Some(
-        written
+        written_bytes
             .trim()
             .parse::<u64>()
             .ok()?
-            .saturating_sub(cancelled),
+            .saturating_sub(cancelled_bytes),
     )
 }
 
@@ -83,8 +83,8 @@ pub(crate) fn loopback_bytes() -> Result<u64> {
     let lo = devices
         .lines()
         .find_map(|line| line.trim_start().strip_prefix("lo:"));
-    let received = lo.and_then(|counts| counts.split_whitespace().next());
-    received
+    let received_bytes = lo.and_then(|counts| counts.split_whitespace().next());
+    received_bytes
         .and_then(|bytes| bytes.parse().ok())
         .context("no loopback interface in /proc/net/dev")
 }

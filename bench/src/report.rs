@@ -16,8 +16,8 @@ const STYLE: &str = "body{font:14px sans-serif;margin:2em;max-width:70em}td{padd
 
 /// Prints one line per measurement.
 #[allow(clippy::print_stdout, reason = "this is the output")]
-pub(crate) fn print(measured: &[Measurement]) {
-    for measurement in measured {
+pub(crate) fn print(measurements: &[Measurement]) {
+    for measurement in measurements {
         let runs: Vec<String> = measurement
             .runs
             .iter()

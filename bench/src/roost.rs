@@ -45,7 +45,7 @@ impl Roost {
         Self::start_with(plan, shards, UNLIMITED).await
     }
 
-    /// Starts an empty cluster with the given TOML settings instead.
+    /// Like [`Roost::start`], but with the given TOML settings.
     ///
     /// # Errors
     /// Same as [`Roost::start`].
@@ -101,23 +101,23 @@ impl Roost {
         })
     }
 
-    fn running(&self) -> impl Iterator<Item = &Node> {
+    fn running_nodes(&self) -> impl Iterator<Item = &Node> {
         let nodes = self.cluster.nodes().iter();
         nodes.filter(|node| node.pid().is_some())
     }
 
     /// Returns the admin URLs of the running nodes.
     pub(crate) fn admin_urls(&self) -> Vec<String> {
-        self.running().map(Node::admin_url).collect()
+        self.running_nodes().map(Node::admin_url).collect()
     }
 
     pub(crate) fn target(&self) -> Target {
         Target {
             name: ROOST,
             baseline_protocol: None,
-            servers: self.running().map(Node::client_url).collect(),
+            servers: self.running_nodes().map(Node::client_url).collect(),
             certificate: self.certificate.clone(),
-            pids: self.running().filter_map(Node::pid).collect(),
+            pids: self.running_nodes().filter_map(Node::pid).collect(),
         }
     }
 
@@ -130,7 +130,7 @@ impl Roost {
     }
 
     /// Returns the replication factor.
-    pub(crate) fn replicas(&self) -> f64 {
+    pub(crate) fn replication_factor(&self) -> f64 {
         f64::from(NODES)
     }
 
@@ -138,7 +138,7 @@ impl Roost {
     ///
     /// # Errors
     /// Fails if a node does not respond.
-    pub(crate) async fn syncs(&self) -> Result<f64> {
+    pub(crate) async fn sync_count(&self) -> Result<f64> {
         self.sum_metric(SYNCS_METRIC).await
     }
 
@@ -148,7 +148,7 @@ impl Roost {
     /// Fails if a node does not respond or lacks the metric.
     pub(crate) async fn sum_metric(&self, name: &str) -> Result<f64> {
         let mut sum = 0.0;
-        for node in self.running() {
+        for node in self.running_nodes() {
             sum += parse_metric(&node.get("/metrics").await?.body, name)
                 .with_context(|| format!("{} has no metric {name}", node.name()))?;
         }

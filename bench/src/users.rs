@@ -102,14 +102,14 @@ pub(crate) async fn add_with(
             add_one(channel, token, account(first)).await?;
         }
     }
-    let mut added = stream::iter(users.iter())
+    let mut results = stream::iter(users.iter())
         .map(|user| {
             let channel = &channels[user as usize % channels.len()];
             add_one(channel, token, account(user))
         })
         .buffer_unordered(ADD_CONCURRENCY);
     for count in 1_u32.. {
-        let Some(result) = added.next().await else {
+        let Some(result) = results.next().await else {
             break;
         };
         result?;

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use anyhow::Result;
 use roost_local::Node;
 
-use crate::cli::{self, Cli, Output};
+use crate::cli_runner;
+use crate::cli_runner::{Cli, Output};
 use crate::test_cluster::TestCluster;
 
 /// A backup repository and its key.
@@ -31,7 +32,7 @@ impl Backups {
         let key_file = directory.join("key");
         fs::write(
             &key_file,
-            cli.run(&["token"]).await?.expect(cli::OK)?.stdout,
+            cli.run(&["token"]).await?.expect(cli_runner::OK)?.stdout,
         )?;
         let location = directory.join("backups").display().to_string();
         let backups = Self {
@@ -42,7 +43,7 @@ impl Backups {
         backups
             .run(&["backup", "init"], &[])
             .await?
-            .expect(cli::OK)?;
+            .expect(cli_runner::OK)?;
         Ok(backups)
     }
 

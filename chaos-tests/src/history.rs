@@ -51,7 +51,7 @@ impl Digest {
     }
 }
 
-/// Delivery status of a message, in the order in which receipts may follow each other.
+/// Delivery status of a message. Variants are declared in the order in which receipts may arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeliveryStatus {
@@ -193,8 +193,8 @@ pub enum Event {
         /// The reported status.
         status: DeliveryStatus,
     },
-    /// The device has received everything that can still arrive, which must include all previously
-    /// accepted messages.
+    /// The device has received every message that it will ever receive, which must include all
+    /// previously accepted messages.
     Drained {
         /// The device.
         device: Device,
@@ -204,7 +204,7 @@ pub enum Event {
         /// The client.
         client: ClientId,
     },
-    /// The test changed the cluster. Informational only.
+    /// The test made a change to the cluster. Informational only.
     Fault {
         /// Description of the change.
         description: String,

@@ -25,7 +25,7 @@ const RANDOM_BYTES: usize = 32;
 pub enum Side {
     /// The node that opened the connection.
     Client,
-    /// The node that accepted it.
+    /// The node that accepted the connection.
     Server,
 }
 
@@ -179,15 +179,16 @@ mod tests {
         nonce[NONCE_LEN - 1] ^= keys.records as u8;
         keys.records += 1;
         let nonce = Nonce::assume_unique_for_key(nonce);
-        let sealed = keys
+        let result = keys
             .key
             .seal_in_place_append_tag(nonce, Aad::from(&header), &mut record);
-        sealed.unwrap();
+        result.unwrap();
         [header, record].concat()
     }
 
-    /// Only application data is returned, however the stream is chunked. The stream starts with
-    /// handshake records under other keys and has a TLS message between two data records.
+    /// Only application data is returned, regardless of how the stream is chunked. The stream
+    /// starts with handshake records encrypted with other keys and has a TLS message between two
+    /// data records.
     #[test]
     fn decrypts_only_application_data() {
         let dir = tempfile::tempdir().unwrap();
@@ -215,8 +216,8 @@ mod tests {
         let log = KeyLog::new(file);
         let mut decryptor = Decryptor::default();
         let chunks = stream.chunks(10);
-        let read =
+        let plaintext =
             chunks.flat_map(|chunk| decryptor.feed(chunk, || log.keys(&random, Side::Client)));
-        assert_eq!(read.collect::<Vec<u8>>(), b"first, second");
+        assert_eq!(plaintext.collect::<Vec<u8>>(), b"first, second");
     }
 }

@@ -26,8 +26,8 @@ pub struct RecordingClient {
     client: Client,
     client_id: ClientId,
     history: History,
-    /// Held from recording a send until the client has the message, so that the history matches the
-    /// client's order.
+    /// Held from the moment a send is recorded until the message is submitted to the client, so
+    /// that the history matches the client's send order.
     send_lock: Mutex<()>,
 }
 
@@ -158,7 +158,7 @@ impl RecordingClient {
             .map(|pending| self.wait_response(pending, timeout));
         let responses = try_join_all(responses).await?;
         match responses.iter().find(|response| !response.is_accepted()) {
-            Some(rejected) => bail!("{} was rejected: {:?}", rejected.id, rejected.error),
+            Some(rejection) => bail!("{} was rejected: {:?}", rejection.id, rejection.error),
             None => Ok(responses),
         }
     }
@@ -248,7 +248,8 @@ impl RecordingClient {
                 id: delivery.envelope.id.clone(),
                 body: Digest::of(&delivery.envelope.body),
             }),
-            // To the checker, these entries contain no message for this user.
+            // The checker treats these entries as skipped, because they contain no message for this
+            // user.
             Incoming::Copy(entry) | Incoming::Notice(entry) => {
                 self.history.record(Event::Skipped {
                     client,
@@ -269,7 +270,8 @@ impl RecordingClient {
                 },
                 last: *last,
             }),
-            // No other client of this device acks, so the checker reports a gap.
+            // Not recorded. No other client of this device sends acks, so the checker reports the
+            // missing entries as a gap.
             Incoming::Missing { .. } => {}
         }
         Some(incoming)
@@ -301,8 +303,8 @@ impl RecordingClient {
             }
             Ok(())
         };
-        let received = with_timeout(timeout, &format!("{count} entries"), receive).await;
-        received.with_context(|| format!("{} arrived", deliveries.len()))??;
+        let result = with_timeout(timeout, &format!("{count} entries"), receive).await;
+        result.with_context(|| format!("{} arrived", deliveries.len()))??;
         Ok(deliveries)
     }
 
@@ -340,8 +342,8 @@ impl RecordingClient {
             from: from.to_owned(),
             cursor: message_ref,
         });
-        let marked = self.client.mark_read(from, cursor);
-        with_timeout(timeout, "the commit of a read mark", marked).await??;
+        let commit = self.client.mark_read(from, cursor);
+        with_timeout(timeout, "the commit of a read mark", commit).await??;
         self.history.record(Event::ReadCommitted {
             client: self.client_id,
             from: from.to_owned(),
@@ -363,7 +365,7 @@ fn to_message_ref(cursor: Cursor) -> MessageRef {
     }
 }
 
-/// Records that a device has received everything that can still arrive.
+/// Records that a device has received every message that it will ever receive.
 pub fn record_drained(history: &History, credentials: &Credentials) {
     history.record(Event::Drained {
         device: device(credentials),

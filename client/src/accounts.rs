@@ -33,6 +33,14 @@ type Stub = AccountsClient<Channel>;
 
 /// Registers users and devices. Requires no credentials. Each call tries the servers in turn.
 ///
+/// # Common errors
+/// In addition to the errors that it lists, every call to a server can fail with:
+///
+/// - [`Error::Rejected`] with a retryable code: `UNAVAILABLE` if no server can complete the call,
+///   or `TOO_MANY_REQUESTS` or `OVERLOADED` if a rate limit is exceeded.
+/// - [`Error::Rejected`] with `INTERNAL` if the server fails.
+/// - [`Error::Invalid`] if the trusted certificates cannot be loaded.
+///
 /// # Examples
 /// ```no_run
 /// use roost_client::{Accounts, NewDevice};
@@ -48,7 +56,7 @@ type Stub = AccountsClient<Channel>;
 /// ```
 #[derive(Clone, Debug)]
 pub struct Accounts {
-    calls: RpcClient,
+    rpc: RpcClient,
 }
 
 /// A PIN that was sent to a phone number. Only the original requester can use it.
@@ -71,25 +79,27 @@ impl Accounts {
     /// Creates a client without connecting; each call opens its own connection.
     ///
     /// # Errors
-    /// Fails if `servers` is empty or contains an invalid address.
+    /// [`Error::Invalid`] if `servers` is empty, contains an invalid address, or mixes TLS and
+    /// plaintext.
     pub fn new(servers: Vec<String>) -> Result<Self, Error> {
-        let calls = RpcClient::new(&servers)?;
-        Ok(Self { calls })
+        let rpc = RpcClient::new(&servers)?;
+        Ok(Self { rpc })
     }
 
     /// Sets the certificates to trust for `https://` servers, instead of the system CAs.
     #[must_use]
     pub fn trust(self, trust: Trust) -> Self {
         Self {
-            calls: self.calls.trust(trust),
+            rpc: self.rpc.trust(trust),
         }
     }
 
     /// Requests that a PIN be sent to a phone number by SMS.
     ///
     /// # Errors
-    /// Fails if the number is invalid or cannot receive SMS, the caller is rate limited, or no
-    /// server is available.
+    /// [`Error::Rejected`] with `INVALID` if the number is malformed, `SIGN_UP_DISABLED` if the
+    /// cluster does not send PINs at all or to this country, or `TOO_MANY_REQUESTS` if too many
+    /// PINs were requested.
     pub async fn request_pin(&self, phone: &str) -> Result<SentPin, Error> {
         let secret = Credentials::generate_key();
         let request = RequestPinRequest {
@@ -98,7 +108,7 @@ impl Accounts {
             country: String::new(),
         };
         let call = async |mut client: Stub, request| client.request_pin(request).await;
-        let sent = self.calls.call(Stub::new, request, call).await?;
+        let sent = self.rpc.call(Stub::new, request, call).await?;
         Ok(SentPin {
             user: sent.user,
             valid_for: Duration::from_millis(sent.valid_ms),
@@ -110,8 +120,8 @@ impl Accounts {
     /// the registration lock code, or empty if there is none. Call [`NewDevice::finish`] afterward.
     ///
     /// # Errors
-    /// `WRONG_PIN` if the PIN is wrong and attempts remain, `PIN_EXPIRED` if a new PIN is needed,
-    /// and `LOCKED` if the lock code is missing or wrong. Also fails if no server is available.
+    /// [`Error::Rejected`] with `WRONG_PIN` if the PIN is wrong and attempts remain, `PIN_EXPIRED`
+    /// if a new PIN is needed, or `LOCKED` if the lock code is missing or wrong.
     pub async fn verify_pin(
         &self,
         sent: &SentPin,
@@ -129,14 +139,15 @@ impl Accounts {
             server_key: Bytes::new(),
         };
         let call = async |mut client: Stub, request| client.verify_pin(request).await;
-        Ok(self.calls.call(Stub::new, request, call).await?)
+        Ok(self.rpc.call(Stub::new, request, call).await?)
     }
 
     /// Adds a device using a code from [`AccountClient::create_link_code`]. Call
     /// [`NewDevice::finish`] afterward.
     ///
     /// # Errors
-    /// Fails if the code is wrong or expired, the device name is taken, or no server is available.
+    /// [`Error::Rejected`] with `WRONG_PIN` if the code is wrong or expired, `ALREADY_EXISTS` if
+    /// the device name is taken, or `TOO_MANY_DEVICES` if the account already has 32 devices.
     pub async fn link_device(&self, code: &str, device: &NewDevice) -> Result<Registration, Error> {
         let request = LinkDeviceRequest {
             user: device.user().to_owned(),
@@ -146,22 +157,21 @@ impl Accounts {
             ..LinkDeviceRequest::default()
         };
         let call = async |mut client: Stub, request| client.link_device(request).await;
-        Ok(self.calls.call(Stub::new, request, call).await?)
+        Ok(self.rpc.call(Stub::new, request, call).await?)
     }
 
     /// Returns a client for a device's account, using the same servers.
     ///
     /// # Errors
-    /// Fails if the credentials are not a valid header value.
+    /// [`Error::Invalid`] if the credentials cannot be encoded as a header value.
     pub fn login(&self, credentials: &Credentials) -> Result<AccountClient, Error> {
-        let calls = self
-            .calls
+        let rpc = self
+            .rpc
             .clone()
             .authorization(&basic_auth_header(credentials));
-        let calls =
-            calls.ok_or_else(|| Error::Invalid("the credentials are invalid".to_owned()))?;
+        let rpc = rpc.ok_or_else(|| Error::Invalid("the credentials are invalid".to_owned()))?;
         Ok(AccountClient {
-            calls,
+            rpc,
             user: credentials.user.clone(),
         })
     }
@@ -180,6 +190,17 @@ fn basic_auth_header(credentials: &Credentials) -> String {
 /// Manages an account on behalf of one of its devices. A password-authenticated device can only
 /// list devices and make calls that concern other users. Each call tries the servers in turn.
 ///
+/// # Common errors
+/// In addition to the errors that it lists, every call to a server can fail with:
+///
+/// - [`Error::Unauthenticated`] if the server rejects the credentials.
+/// - [`Error::Rejected`] with `SUSPENDED` if the account is suspended, or `REGISTERED_ELSEWHERE` if
+///   the number was registered on another device.
+/// - [`Error::Rejected`] with a retryable code: `UNAVAILABLE` if no server can complete the call,
+///   or `TOO_MANY_REQUESTS` or `OVERLOADED` if a rate limit is exceeded.
+/// - [`Error::Rejected`] with `INTERNAL` if the server fails.
+/// - [`Error::Invalid`] if the trusted certificates cannot be loaded.
+///
 /// # Examples
 /// ```no_run
 /// # use roost_client::{Accounts, Credentials};
@@ -193,7 +214,7 @@ fn basic_auth_header(credentials: &Credentials) -> String {
 /// ```
 #[derive(Clone, Debug)]
 pub struct AccountClient {
-    pub(crate) calls: RpcClient,
+    pub(crate) rpc: RpcClient,
     user: String,
 }
 
@@ -201,11 +222,11 @@ impl AccountClient {
     /// Creates a single-use code for linking a new device to the account.
     ///
     /// # Errors
-    /// Fails if the device is not authorized or no server is available.
+    /// [`Error::Rejected`] with `FORBIDDEN` if the caller is a password-authenticated device.
     pub async fn create_link_code(&self) -> Result<LinkCode, Error> {
         let call = async |mut client: Stub, request| client.create_link_code(request).await;
         Ok(self
-            .calls
+            .rpc
             .call(Stub::new, CreateLinkCodeRequest {}, call)
             .await?)
     }
@@ -215,23 +236,25 @@ impl AccountClient {
     /// add it again.
     ///
     /// # Errors
-    /// Fails if the device name is taken or no server is available.
+    /// [`Error::Rejected`] with `ALREADY_EXISTS` if the name is taken, `INVALID` if it is
+    /// malformed, `TOO_MANY_DEVICES` if the account already has 32 devices, or `FORBIDDEN` if the
+    /// caller is a password-authenticated device.
     pub async fn add_password_device(&self, name: &str) -> Result<PasswordDevice, Error> {
         let request = AddPasswordDeviceRequest {
             device_name: name.to_owned(),
         };
         let call = async |mut client: Stub, request| client.add_password_device(request).await;
-        Ok(self.calls.call(Stub::new, request, call).await?)
+        Ok(self.rpc.call(Stub::new, request, call).await?)
     }
 
     /// Returns the account's devices and whether it has a registration lock.
     ///
     /// # Errors
-    /// Fails if the credentials are rejected or no server is available.
+    /// Only the [common errors](Self#common-errors), such as [`Error::Unauthenticated`].
     pub async fn list_devices(&self) -> Result<DeviceList, Error> {
         let call = async |mut client: Stub, request| client.list_devices(request).await;
         Ok(self
-            .calls
+            .rpc
             .call(Stub::new, ListDevicesRequest {}, call)
             .await?)
     }
@@ -240,67 +263,70 @@ impl AccountClient {
     /// them. `token` identifies the device to the push service.
     ///
     /// # Errors
-    /// Fails if the push service is not configured, the token is invalid, or no server is
-    /// available.
+    /// [`Error::Rejected`] with `INVALID` if the push service is not configured or the token is
+    /// invalid.
     pub async fn set_push_target(&self, service: PushService, token: &str) -> Result<(), Error> {
         let request = SetPushTargetRequest {
             service: service.into(),
             token: token.to_owned(),
         };
         let call = async |mut client: Stub, request| client.set_push_target(request).await;
-        self.calls.call(Stub::new, request, call).await?;
+        self.rpc.call(Stub::new, request, call).await?;
         Ok(())
     }
 
     /// Renames a device.
     ///
     /// # Errors
-    /// Fails if the device does not exist, the new name is taken, or no server is available.
+    /// [`Error::Rejected`] with `NOT_FOUND` if the device does not exist, `ALREADY_EXISTS` if the
+    /// new name is taken, `INVALID` if it is malformed, or `FORBIDDEN` if the caller is a
+    /// password-authenticated device.
     pub async fn rename_device(&self, name: &str, new_name: &str) -> Result<(), Error> {
         let request = RenameDeviceRequest {
             name: name.to_owned(),
             new_name: new_name.to_owned(),
         };
         let call = async |mut client: Stub, request| client.rename_device(request).await;
-        self.calls.call(Stub::new, request, call).await?;
+        self.rpc.call(Stub::new, request, call).await?;
         Ok(())
     }
 
     /// Removes a device. Succeeds if the device does not exist.
     ///
     /// # Errors
-    /// Fails if the calling device is not authorized or no server is available.
+    /// [`Error::Rejected`] with `FORBIDDEN` if the caller is a password-authenticated device.
     pub async fn remove_device(&self, name: &str) -> Result<(), Error> {
         let request = RemoveDeviceRequest {
             name: name.to_owned(),
         };
         let call = async |mut client: Stub, request| client.remove_device(request).await;
-        self.calls.call(Stub::new, request, call).await?;
+        self.rpc.call(Stub::new, request, call).await?;
         Ok(())
     }
 
     /// Blocks or unblocks a user.
     ///
     /// # Errors
-    /// Fails if the user id is invalid, the block list is full, or no server is available.
+    /// [`Error::Rejected`] with `INVALID` if the user id is malformed or the user cannot be
+    /// blocked, or `QUEUE_FULL` if the block list is full.
     pub async fn set_blocked(&self, user: &str, blocked: bool) -> Result<(), Error> {
         let request = SetBlockedRequest {
             user: user.to_owned(),
             blocked,
         };
         let call = async |mut client: Stub, request| client.set_blocked(request).await;
-        self.calls.call(Stub::new, request, call).await?;
+        self.rpc.call(Stub::new, request, call).await?;
         Ok(())
     }
 
     /// Returns the blocked users.
     ///
     /// # Errors
-    /// Fails if the credentials are rejected or no server is available.
+    /// Only the [common errors](Self#common-errors), such as [`Error::Unauthenticated`].
     pub async fn list_blocked(&self) -> Result<Vec<String>, Error> {
         let call = async |mut client: Stub, request| client.list_blocked(request).await;
         let blocked = self
-            .calls
+            .rpc
             .call(Stub::new, ListBlockedRequest {}, call)
             .await?;
         Ok(blocked.users)
@@ -309,51 +335,54 @@ impl AccountClient {
     /// Returns the contact list, including pending subscription requests from non-contacts.
     ///
     /// # Errors
-    /// Fails if the credentials are rejected or no server is available.
+    /// Only the [common errors](Self#common-errors), such as [`Error::Unauthenticated`].
     pub async fn list_contacts(&self) -> Result<Vec<Contact>, Error> {
         let call = async |mut client: Stub, request| client.list_contacts(request).await;
         let list = self
-            .calls
+            .rpc
             .call(Stub::new, ListContactsRequest {}, call)
             .await?;
         Ok(list.contacts)
     }
 
-    /// Returns the phone numbers that have an account. Accepts at most 1,000 per call.
+    /// Returns those of the given phone numbers that have an account. Accepts at most 1,000 numbers
+    /// per call.
     ///
     /// # Errors
-    /// Fails if the user has looked up too many numbers or no server is available.
+    /// [`Error::Rejected`] with `INVALID` if `phones` has too many entries, or `TOO_MANY_REQUESTS`
+    /// if the user's lookup budget is exhausted.
     pub async fn find_contacts(&self, phones: Vec<String>) -> Result<Vec<FoundContact>, Error> {
         let request = FindContactsRequest {
             phones,
             country: String::new(),
         };
         let call = async |mut client: Stub, request| client.find_contacts(request).await;
-        Ok(self.calls.call(Stub::new, request, call).await?.contacts)
+        Ok(self.rpc.call(Stub::new, request, call).await?.contacts)
     }
 
     /// Adds, updates or removes a contact.
     ///
     /// # Errors
-    /// Fails if the user id or a name is invalid, the contact list is full, or no server is
-    /// available.
+    /// [`Error::Rejected`] with `INVALID` if the user id, name or groups are invalid, or
+    /// `QUEUE_FULL` if the contact list is full.
     pub async fn set_contact(&self, request: SetContactRequest) -> Result<(), Error> {
         let call = async |mut client: Stub, request| client.set_contact(request).await;
-        self.calls.call(Stub::new, request, call).await?;
+        self.rpc.call(Stub::new, request, call).await?;
         Ok(())
     }
 
     /// Requests, grants or cancels a presence subscription with another user.
     ///
     /// # Errors
-    /// Fails if the user id is invalid, the contact list is full, or no server is available.
+    /// [`Error::Rejected`] with `INVALID` if the user id is malformed or `action` is unspecified,
+    /// or `QUEUE_FULL` if the contact list is full.
     pub async fn subscribe(&self, user: &str, action: Subscription) -> Result<(), Error> {
         let request = SubscribeRequest {
             user: user.to_owned(),
             action: action.into(),
         };
         let call = async |mut client: Stub, request| client.subscribe(request).await;
-        self.calls.call(Stub::new, request, call).await?;
+        self.rpc.call(Stub::new, request, call).await?;
         Ok(())
     }
 
@@ -361,22 +390,22 @@ impl AccountClient {
     /// the account does not exist.
     ///
     /// # Errors
-    /// Fails if the user id is invalid or no server is available.
+    /// [`Error::Rejected`] with `INVALID` if the user id is malformed.
     pub async fn profile(&self, user: &str) -> Result<Profile, Error> {
         let request = GetProfileRequest {
             user: user.to_owned(),
         };
         let call = async |mut client: Stub, request| client.get_profile(request).await;
-        Ok(self.calls.call(Stub::new, request, call).await?)
+        Ok(self.rpc.call(Stub::new, request, call).await?)
     }
 
     /// Sets this user's profile.
     ///
     /// # Errors
-    /// Fails if the name or avatar is too large, or no server is available.
+    /// [`Error::Rejected`] with `INVALID` if the name or avatar is too large.
     pub async fn set_profile(&self, profile: Profile) -> Result<(), Error> {
         let call = async |mut client: Stub, request| client.set_profile(request).await;
-        self.calls.call(Stub::new, profile, call).await?;
+        self.rpc.call(Stub::new, profile, call).await?;
         Ok(())
     }
 
@@ -384,8 +413,8 @@ impl AccountClient {
     /// all of them.
     ///
     /// # Errors
-    /// Fails if the name is empty or too long, there are too many members, or no server is
-    /// available.
+    /// [`Error::Rejected`] with `INVALID` if the name is empty or too long, a user id is malformed,
+    /// or there are too many members.
     pub async fn create_group(&self, name: &str, members: Vec<String>) -> Result<Group, Error> {
         let request = CreateGroupRequest {
             group: format!("group.{}", Uuid::new_v4().simple()),
@@ -393,77 +422,83 @@ impl AccountClient {
             members,
         };
         let call = async |mut client: Stub, request| client.create_group(request).await;
-        Ok(self.calls.call(Stub::new, request, call).await?)
+        Ok(self.rpc.call(Stub::new, request, call).await?)
     }
 
     /// Changes a group's name, members or rules. Any member may leave.
     ///
     /// # Errors
-    /// Fails if this user lacks permission, there are too many members, or no server is available.
+    /// [`Error::Rejected`] with `NOT_FOUND` if this user is not a member, `FORBIDDEN` if they lack
+    /// permission, `QUEUE_FULL` if the group would have too many members, or `INVALID` if the
+    /// request is malformed.
     pub async fn change_group(&self, request: ChangeGroupRequest) -> Result<(), Error> {
         let call = async |mut client: Stub, request| client.change_group(request).await;
-        self.calls.call(Stub::new, request, call).await?;
+        self.rpc.call(Stub::new, request, call).await?;
         Ok(())
     }
 
     /// Creates an invite code that lets anyone join a group, and revokes the previous code.
     ///
     /// # Errors
-    /// Fails if this user is not a group administrator or no server is available.
+    /// [`Error::Rejected`] with `NOT_FOUND` if this user is not a member, or `FORBIDDEN` if they
+    /// are not a group administrator.
     pub async fn create_group_invite(&self, group: &str) -> Result<String, Error> {
         let request = CreateGroupInviteRequest {
             group: group.to_owned(),
         };
         let call = async |mut client: Stub, request| client.create_group_invite(request).await;
-        Ok(self.calls.call(Stub::new, request, call).await?.code)
+        Ok(self.rpc.call(Stub::new, request, call).await?.code)
     }
 
     /// Joins a group using an invite code.
     ///
     /// # Errors
-    /// Fails if the code is no longer valid, the group is full, or no server is available.
+    /// [`Error::Rejected`] with `NOT_FOUND` if the code is wrong or was revoked, or `QUEUE_FULL` if
+    /// the group is full.
     pub async fn join_group(&self, group: &str, code: &str) -> Result<Group, Error> {
         let request = JoinGroupRequest {
             group: group.to_owned(),
             code: code.to_owned(),
         };
         let call = async |mut client: Stub, request| client.join_group(request).await;
-        Ok(self.calls.call(Stub::new, request, call).await?)
+        Ok(self.rpc.call(Stub::new, request, call).await?)
     }
 
     /// Returns a group and its members.
     ///
     /// # Errors
-    /// Fails if this user is not a member or no server is available.
+    /// [`Error::Rejected`] with `NOT_FOUND` if the group does not exist or this user is not a
+    /// member.
     pub async fn group(&self, group: &str) -> Result<Group, Error> {
         let request = GetGroupRequest {
             group: group.to_owned(),
         };
         let call = async |mut client: Stub, request| client.get_group(request).await;
-        Ok(self.calls.call(Stub::new, request, call).await?)
+        Ok(self.rpc.call(Stub::new, request, call).await?)
     }
 
     /// Returns which members have received and read a group message sent by this user. `seq` comes
     /// from the message's [`SendResult::message_ref`](crate::SendResult::message_ref).
     ///
     /// # Errors
-    /// Fails if the message does not exist or no server is available.
+    /// [`Error::Rejected`] with `NOT_FOUND` if this user did not send the message to the group in
+    /// the last 30 days.
     pub async fn group_receipts(&self, group: &str, seq: u64) -> Result<GroupReceipts, Error> {
         let request = GetGroupReceiptsRequest {
             group: group.to_owned(),
             seq,
         };
         let call = async |mut client: Stub, request| client.get_group_receipts(request).await;
-        Ok(self.calls.call(Stub::new, request, call).await?)
+        Ok(self.rpc.call(Stub::new, request, call).await?)
     }
 
     /// Returns the groups that this user belongs to, without their members.
     ///
     /// # Errors
-    /// Fails if the credentials are rejected or no server is available.
+    /// Only the [common errors](Self#common-errors), such as [`Error::Unauthenticated`].
     pub async fn list_groups(&self) -> Result<Vec<Group>, Error> {
         let call = async |mut client: Stub, request| client.list_groups(request).await;
-        let list = self.calls.call(Stub::new, ListGroupsRequest {}, call);
+        let list = self.rpc.call(Stub::new, ListGroupsRequest {}, call);
         Ok(list.await?.groups)
     }
 
@@ -471,15 +506,16 @@ impl AccountClient {
     /// `current` is the current code, or empty if there is no lock.
     ///
     /// # Errors
-    /// `LOCKED` if the current code is missing or wrong. Also fails if the new code is too short or
-    /// too long, or no server is available.
+    /// [`Error::Rejected`] with `LOCKED` if the current code is missing or wrong, `INVALID` if the
+    /// new code is too short or too long, or `FORBIDDEN` if the caller is a password-authenticated
+    /// device.
     pub async fn set_registration_lock(&self, code: &str, current: &str) -> Result<(), Error> {
         let request = SetRegistrationLockRequest {
             lock: code.to_owned(),
             current: current.to_owned(),
         };
         let call = async |mut client: Stub, request| client.set_registration_lock(request).await;
-        self.calls.call(Stub::new, request, call).await?;
+        self.rpc.call(Stub::new, request, call).await?;
         Ok(())
     }
 
@@ -487,11 +523,11 @@ impl AccountClient {
     /// empty if there is none.
     ///
     /// # Errors
-    /// `LOCKED` if the code is missing or wrong. Also fails if the credentials are rejected or no
-    /// server is available.
+    /// [`Error::Rejected`] with `LOCKED` if the code is missing or wrong, or `FORBIDDEN` if the
+    /// caller is a password-authenticated device.
     pub async fn delete(self, lock: &str) -> Result<(), Error> {
-        // If the deletion's response is lost, the retry fails to authenticate, so verify the
-        // credentials first.
+        // If the response to the deletion is lost, the retry fails to authenticate, which counts as
+        // success below. Verify the credentials first, so that invalid ones are still reported.
         self.list_devices().await?;
         let request = DeleteAccountRequest {
             user: self.user,
@@ -499,7 +535,7 @@ impl AccountClient {
         };
         let call = async |mut client: Stub, request| client.delete_account(request).await;
         match self
-            .calls
+            .rpc
             .call(Stub::new, request, call)
             .await
             .map_err(Error::from)

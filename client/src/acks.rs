@@ -1,5 +1,5 @@
-//! Cumulative acknowledgements. One is in flight at a time, followed by the latest requested cursor
-//! until that is committed.
+//! Cumulative acknowledgments. Only one is in flight at a time. After each response, the latest
+//! requested cursor is sent, until that cursor is committed.
 
 use roost_api::v1;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
@@ -38,7 +38,8 @@ pub(crate) struct Acks {
     receipts_sent: Option<u64>,
     not_before: Option<Instant>,
     backoff: Backoff,
-    /// Bounded by the permits.
+    /// Callers waiting for a cursor to be committed. Each holds a permit, which bounds their
+    /// number.
     waiters: Vec<(Cursor, Reply, OwnedSemaphorePermit)>,
 }
 
@@ -68,8 +69,8 @@ impl Acks {
         }
     }
 
-    /// Resets all positions after a restore has discarded their history. The welcome is handled
-    /// next.
+    /// Resets all positions after a restore has discarded the entries that they refer to. Called
+    /// before the welcome is handled.
     pub(crate) fn rewind(&mut self, rewind: &Rewind) {
         (self.committed, self.rejected) = (None, None);
         self.received = Some(rewind.to);
@@ -158,7 +159,7 @@ impl Acks {
         now: Instant,
     ) -> Option<ServerError> {
         let sent = self.in_flight.take();
-        let before = self.committed;
+        let previous_committed = self.committed;
         let Some(rejection) = response.error.map(ServerError::from) else {
             if let Some(committed) = response.cursor {
                 self.commit(committed.into());
@@ -166,7 +167,7 @@ impl Acks {
             if self.committed >= sent {
                 self.acked = self.acked.max(sent);
             }
-            if self.committed > before {
+            if self.committed > previous_committed {
                 self.backoff.reset();
                 self.not_before = None;
             } else if self.committed < sent {
@@ -194,11 +195,11 @@ impl Acks {
 
     /// Returns the requested cursor, unless it is committed or rejected.
     fn outstanding(&self) -> Option<Cursor> {
-        self.unrejected()
+        self.unrejected_cursor()
             .filter(|requested| Some(*requested) > self.committed)
     }
 
-    fn unrejected(&self) -> Option<Cursor> {
+    fn unrejected_cursor(&self) -> Option<Cursor> {
         let rejected = self.rejected.as_ref().map(|(cursor, _)| *cursor);
         self.requested()
             .filter(|requested| Some(*requested) > rejected)
@@ -207,16 +208,16 @@ impl Acks {
     /// Returns the cursor to send in this session. Entries delivered only by an earlier session
     /// must be redelivered first.
     fn next_cursor(&self) -> Option<Cursor> {
-        let requested = self.unrejected()?;
+        let requested = self.unrejected_cursor()?;
         // If no session has delivered up to this cursor, send it anyway so that the server rejects
         // it.
-        let due = if Some(requested) <= self.received {
+        let cursor = if Some(requested) <= self.received {
             self.delivered
                 .map_or(requested, |delivered| requested.min(delivered))
         } else {
             requested
         };
-        (Some(due) > self.acked).then_some(due)
+        (Some(cursor) > self.acked).then_some(cursor)
     }
 
     fn commit(&mut self, committed: Cursor) {

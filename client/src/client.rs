@@ -17,15 +17,16 @@ use crate::clock::Moment;
 use crate::connection::Connection;
 use crate::driver::{CallerChannels, Command, ConnectMode, Driver, SessionState};
 use crate::error::{ConnectionState, Error};
-use crate::limits::PendingLimiter;
 use crate::message::{Cursor, Event, Incoming, MessageSource, Outgoing, Receipt, SendResult};
 use crate::options::{Options, SendOptions};
-use crate::servers::ServerList;
+use crate::pending_limits::PendingLimiter;
+use crate::server_list::ServerList;
 use crate::streams::{Entries, EphemeralEvents, Events, Receipts};
 
 /// Maximum number of commands queued for the background task.
 const COMMANDS_MAX: usize = 256;
-/// Maximum number of entries queued for the caller. The window limits the backlog behind them.
+/// Maximum number of entries queued for the caller. Further entries wait in the inbox, which the
+/// window bounds.
 const ENTRIES_MAX: usize = 64;
 /// Maximum number of ephemeral events queued for the caller. Further events are dropped.
 const EPHEMERAL_EVENTS_MAX: usize = 1024;
@@ -39,8 +40,8 @@ const NETWORK_LAG_LIMITS: LagLimits = LagLimits {
     receipts_max: 4096,
     events_max: 256,
 };
-/// Smaller limits for clients embedded in a server, which has one per session. Each stream
-/// allocates its buffer up front.
+/// Smaller limits for embedded clients, because a server runs one such client per session and each
+/// stream allocates its buffer up front.
 const EMBEDDED_LAG_LIMITS: LagLimits = LagLimits {
     receipts_max: 16,
     events_max: 4,
@@ -56,6 +57,16 @@ const ACK_WAITERS_MAX: usize = 1024;
 /// A device's session with the cluster. Dropping it closes the session immediately;
 /// [`close`](Self::close) flushes first.
 ///
+/// # Termination
+/// Once the client has terminated, its fallible methods return the reason:
+///
+/// - [`Error::Unauthenticated`] if the server rejected the credentials.
+/// - [`Error::Displaced`] if a newer session of this device took over the queue.
+/// - [`Error::SessionTerminated`] if the server closed the session with another permanent error,
+///   such as `SUSPENDED`.
+/// - [`Error::Unreachable`] if the only session of [`connect_once`](Self::connect_once) was lost.
+/// - [`Error::Closed`] if the client was closed.
+///
 /// # Examples
 /// ```no_run
 /// use futures::StreamExt as _;
@@ -65,7 +76,6 @@ const ACK_WAITERS_MAX: usize = 1024;
 /// let credentials = Credentials::load("credentials".as_ref(), "+4915100000001", None)?;
 /// let options = Options::new(vec!["http://127.0.0.1:7401".to_owned()], credentials);
 /// let client = Client::connect(options.attach(AttachOptions::default()))?;
-///
 /// // The handle resolves once the message is fsynced on a majority of replicas.
 /// let handle = client.send("+4915100000002", "Good morning", SendOptions::default()).await?;
 /// assert!(handle.await?.is_accepted());
@@ -73,7 +83,7 @@ const ACK_WAITERS_MAX: usize = 1024;
 /// let mut entries = client.entries();
 /// while let Some(entry) = entries.next().await {
 ///     if let Incoming::Delivery(delivery) = &entry {
-///         println!("{:?}", roost_client::message_text(&delivery.envelope));
+///         println!("{:?}", crate::message_text(&delivery.envelope));
 ///     }
 ///     // Acknowledge an entry only after storing it: the server then deletes it.
 ///     client.ack(entry.cursor());
@@ -89,7 +99,7 @@ pub struct Client {
     ephemeral_events: Arc<Mutex<mpsc::Receiver<Box<EphemeralEvent>>>>,
     receipts: broadcast::WeakSender<Receipt>,
     events: broadcast::WeakSender<Event>,
-    phase: watch::Receiver<SessionState>,
+    session_state: watch::Receiver<SessionState>,
     connection_state: watch::Receiver<Option<ConnectionState>>,
     pending_limit: PendingLimiter,
     status_wait_limit: PendingLimiter,
@@ -104,12 +114,13 @@ impl Client {
     /// Requires a tokio runtime.
     ///
     /// # Errors
-    /// Fails if the options are invalid. An unreachable server is not an error.
+    /// [`Error::Invalid`] if an option or server address is invalid, or the trusted certificates
+    /// cannot be loaded. An unreachable server is not an error.
     pub fn connect(options: Options) -> Result<Self, Error> {
         options.validate()?;
         let servers = ServerList::new(&options.servers)?;
-        let authorities = servers.load_verifier(&options.trust)?;
-        let transport = ConnectMode::Network(servers, authorities);
+        let verifier = servers.load_verifier(&options.trust)?;
+        let transport = ConnectMode::Network(servers, verifier);
         Ok(Self::start(options, transport, &NETWORK_LAG_LIMITS))
     }
 
@@ -118,7 +129,7 @@ impl Client {
     /// `options.servers` is ignored.
     ///
     /// # Errors
-    /// Fails if the options are invalid.
+    /// [`Error::Invalid`] if an option is invalid.
     pub fn connect_once(
         options: Options,
         outbound: mpsc::Sender<Box<ClientFrame>>,
@@ -137,7 +148,7 @@ impl Client {
         let (ephemeral_sender, ephemeral_events) = mpsc::channel(EPHEMERAL_EVENTS_MAX);
         let (receipts, _) = broadcast::channel(lag_limits.receipts_max);
         let (events, _) = broadcast::channel(lag_limits.events_max);
-        let (phase_sender, phase) = watch::channel(SessionState::default());
+        let (session_state_sender, session_state) = watch::channel(SessionState::default());
         let (connection_state_sender, connection_state) = watch::channel(None);
         let dropped = CancellationToken::new();
         let client = Self {
@@ -147,7 +158,7 @@ impl Client {
             ephemeral_events: Arc::new(Mutex::new(ephemeral_events)),
             receipts: receipts.downgrade(),
             events: events.downgrade(),
-            phase,
+            session_state,
             connection_state,
             pending_limit: PendingLimiter::new(
                 options.pending_max,
@@ -172,7 +183,7 @@ impl Client {
             ephemeral_events: ephemeral_sender,
             receipts,
             events,
-            session_state: phase_sender,
+            session_state: session_state_sender,
             connection_state: connection_state_sender,
             dropped,
         };
@@ -183,13 +194,14 @@ impl Client {
     /// Waits until a session is established and returns the node's name.
     ///
     /// # Errors
-    /// Fails if the client has terminated.
+    /// The [termination reason](Self#termination), such as [`Error::Unauthenticated`] or
+    /// [`Error::Displaced`], if the client has terminated.
     pub async fn ready(&self) -> Result<String, Error> {
-        let mut phase = self.phase.clone();
-        let phase = phase
-            .wait_for(|phase| !matches!(phase, SessionState::Connecting))
+        let mut session_state = self.session_state.clone();
+        let session_state = session_state
+            .wait_for(|session_state| !matches!(session_state, SessionState::Connecting))
             .await;
-        match phase.as_deref() {
+        match session_state.as_deref() {
             Ok(SessionState::Connected { node }) => Ok(node.clone()),
             Ok(SessionState::Terminated(error)) => Err(error.clone()),
             Ok(SessionState::Connecting) | Err(_) => Err(Error::Closed),
@@ -198,11 +210,11 @@ impl Client {
 
     /// Waits until the client terminates and returns the reason.
     pub async fn ended(&self) -> Error {
-        let mut phase = self.phase.clone();
-        let phase = phase
-            .wait_for(|phase| matches!(phase, SessionState::Terminated(_)))
+        let mut session_state = self.session_state.clone();
+        let session_state = session_state
+            .wait_for(|session_state| matches!(session_state, SessionState::Terminated(_)))
             .await;
-        match phase.as_deref() {
+        match session_state.as_deref() {
             Ok(SessionState::Terminated(error)) => error.clone(),
             _ => Error::Closed,
         }
@@ -229,7 +241,9 @@ impl Client {
     /// message is sent even if the handle is dropped.
     ///
     /// # Errors
-    /// Fails if the client has terminated.
+    /// The [termination reason](Self#termination), such as [`Error::Unauthenticated`] or
+    /// [`Error::Displaced`], if the client has terminated. A rejected message is not an error; see
+    /// [`SendResult::error`].
     pub async fn send(
         &self,
         to: impl Into<String>,
@@ -258,7 +272,7 @@ impl Client {
         Ok(SendHandle {
             id,
             response,
-            phase: self.phase.clone(),
+            session_state: self.session_state.clone(),
         })
     }
 
@@ -266,8 +280,10 @@ impl Client {
     /// `Options::watch`. The wait survives reconnects.
     ///
     /// # Errors
-    /// Fails if the client does not watch receipts, the server no longer tracks the message, or the
-    /// client has terminated.
+    /// - [`Error::Invalid`] if `Options::watch` is not set.
+    /// - [`Error::Rejected`] with `ID_TOO_OLD` if the server no longer tracks the message.
+    /// - The [termination reason](Self#termination), such as [`Error::Unauthenticated`] or
+    ///   [`Error::Displaced`], if the client has terminated.
     pub async fn wait_status(
         &self,
         response: &SendResult,
@@ -307,7 +323,8 @@ impl Client {
     /// the client terminates. Requires `Options::attach`.
     ///
     /// # Errors
-    /// Fails if the client has terminated.
+    /// The [termination reason](Self#termination), such as [`Error::Unauthenticated`] or
+    /// [`Error::Displaced`], if the client has terminated.
     pub async fn set_presence(&self, presence: Presence) -> Result<(), Error> {
         self.send_ephemeral(String::new(), ephemeral_event::Event::Presence(presence))
             .await
@@ -317,7 +334,8 @@ impl Client {
     /// allows it, [`ephemeral_events`](Self::ephemeral_events) yields the response.
     ///
     /// # Errors
-    /// Fails if the client has terminated.
+    /// The [termination reason](Self#termination), such as [`Error::Unauthenticated`] or
+    /// [`Error::Displaced`], if the client has terminated.
     pub async fn probe_presence(
         &self,
         contact: impl Into<String>,
@@ -334,7 +352,8 @@ impl Client {
     /// `Options::attach`.
     ///
     /// # Errors
-    /// Fails if the client has terminated.
+    /// The [termination reason](Self#termination), such as [`Error::Unauthenticated`] or
+    /// [`Error::Displaced`], if the client has terminated.
     pub async fn set_typing(&self, to: impl Into<String>, typing: bool) -> Result<(), Error> {
         self.send_ephemeral(to.into(), ephemeral_event::Event::Typing(typing))
             .await
@@ -369,29 +388,32 @@ impl Client {
     pub fn ack(&self, cursor: Cursor) {
         self.ack_target.send_if_modified(|ack_target| {
             let cursor = ack_target.rewind.map(cursor);
-            let newer = Some(cursor) > ack_target.cursor;
-            if newer {
+            let is_newer = Some(cursor) > ack_target.cursor;
+            if is_newer {
                 ack_target.cursor = Some(cursor);
             }
-            newer
+            is_newer
         });
     }
 
     /// Acknowledges receipts up to `revision` for this device. Cumulative; returns immediately.
     pub fn ack_receipts(&self, revision: u64) {
         self.ack_target.send_if_modified(|ack_target| {
-            let newer = Some(revision) > ack_target.receipts;
-            if newer {
+            let is_newer = Some(revision) > ack_target.receipts;
+            if is_newer {
                 ack_target.receipts = Some(revision);
             }
-            newer
+            is_newer
         });
     }
 
     /// Waits until an acknowledgement up to `cursor` is committed.
     ///
     /// # Errors
-    /// Fails if the acknowledgement is permanently rejected or the client has terminated.
+    /// - [`Error::Rejected`] if the acknowledgment is permanently rejected, for example with
+    ///   `BAD_CURSOR` if the cursor is past the last entry sent.
+    /// - The [termination reason](Self#termination), such as [`Error::Unauthenticated`] or
+    ///   [`Error::Displaced`], if the client has terminated.
     pub async fn acked(&self, cursor: Cursor) -> Result<Cursor, Error> {
         let acked = Arc::clone(&self.acked);
         let permit = self.unless_ended(acked.acquire_owned()).await?;
@@ -406,7 +428,11 @@ impl Client {
     /// committed.
     ///
     /// # Errors
-    /// Fails if the mark is permanently rejected or the client has terminated.
+    /// - [`Error::Rejected`] if the mark is permanently rejected, for example with `NOT_DELIVERED`
+    ///   if it is past the last acknowledged entry, or `QUEUE_FULL` if there are too many
+    ///   conversations.
+    /// - The [termination reason](Self#termination), such as [`Error::Unauthenticated`] or
+    ///   [`Error::Displaced`], if the client has terminated.
     pub async fn mark_read(
         &self,
         from: impl Into<MessageSource>,
@@ -471,7 +497,7 @@ fn subscribe<T: Clone>(sender: &broadcast::WeakSender<T>) -> broadcast::Receiver
 pub struct SendHandle {
     id: String,
     response: oneshot::Receiver<Result<SendResult, Error>>,
-    phase: watch::Receiver<SessionState>,
+    session_state: watch::Receiver<SessionState>,
 }
 
 impl SendHandle {
@@ -489,7 +515,7 @@ impl Future for SendHandle {
         Poll::Ready(match ready!(Pin::new(&mut self.response).poll(context)) {
             Ok(result) => result,
             // The task dropped the channel, so the client has terminated.
-            Err(_) => Err(match &*self.phase.borrow() {
+            Err(_) => Err(match &*self.session_state.borrow() {
                 SessionState::Terminated(error) => error.clone(),
                 SessionState::Connecting | SessionState::Connected { .. } => Error::Closed,
             }),

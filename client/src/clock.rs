@@ -9,12 +9,12 @@ use tokio::time::Instant;
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const SUSPEND_AWARE_CLOCK: ClockId = ClockId::Boottime;
 /// On Apple platforms this clock includes suspend time. Elsewhere, a message sent after a suspend
-/// may get too early a timestamp.
+/// may get a timestamp that is too early.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
-const COUNTS_SLEEP: ClockId = ClockId::Monotonic;
+const SUSPEND_AWARE_CLOCK: ClockId = ClockId::Monotonic;
 
-/// A point in time that includes suspend time, used for measuring. Timers use `Instant`, which
-/// stops during suspend.
+/// A reading of a clock that keeps running during suspend, used to measure elapsed time. Timers use
+/// `Instant`, which stops during suspend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(Duration);
 
@@ -62,7 +62,7 @@ impl ServerClock {
     pub(crate) fn at(&self, moment: Moment) -> u64 {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         match moment.0.checked_sub(self.at.0) {
-            Some(since) => self.server_ms.saturating_add(ms(since)),
+            Some(elapsed) => self.server_ms.saturating_add(ms(elapsed)),
             None => self.server_ms.saturating_sub(ms(self.at.0 - moment.0)),
         }
     }

@@ -35,7 +35,7 @@ pub(crate) struct Connection {
 pub(crate) enum Failure {
     /// The connection failed; retry.
     Lost(String),
-    /// Retry with the servers and after the delay that the server specified.
+    /// Retry after the delay that the server specified, using the servers that it suggested.
     Redirect {
         reason: String,
         servers: Vec<String>,
@@ -48,51 +48,46 @@ pub(crate) enum Failure {
 }
 
 impl Connection {
-    /// Connects to whichever of two servers responds first, and also returns its name. The second
-    /// is tried only if the first is slow: a frozen or partitioned host does not refuse
-    /// connections, so waiting for it would use up the entire timeout. The unused session never
-    /// sends another frame, so the server attaches nothing to it.
+    /// Connects to whichever of two servers responds first, and returns that server's address with
+    /// the result. The second server is tried only if the first is slow: a frozen or partitioned
+    /// host does not refuse connections, so waiting for it would use up the entire timeout. The
+    /// losing session sends nothing after its hello, so its server never attaches it.
     pub(crate) async fn open_hedged(
         server: String,
-        other: String,
-        authorities: Option<TlsVerifier>,
+        fallback_server: String,
+        verifier: Option<TlsVerifier>,
         hello: v1::Hello,
         time_limit: Duration,
     ) -> (String, Result<(Self, v1::Welcome), Failure>) {
         let open = |server: &String| {
-            Self::open(
-                server.clone(),
-                authorities.clone(),
-                hello.clone(),
-                time_limit,
-            )
+            Self::open(server.clone(), verifier.clone(), hello.clone(), time_limit)
         };
         let mut first = pin!(open(&server));
-        if server == other {
+        if server == fallback_server {
             return (server, first.await);
         }
         if let Ok(result) = timeout(HEDGE_DELAY, &mut first).await {
             return (server, result);
         }
-        let second = pin!(open(&other));
+        let second = pin!(open(&fallback_server));
         match select(first, second).await {
-            Either::Left((Err(Failure::Lost(_)), second)) => (other, second.await),
+            Either::Left((Err(Failure::Lost(_)), second)) => (fallback_server, second.await),
             Either::Right((Err(Failure::Lost(_)), first)) => (server, first.await),
             Either::Left((result, _)) => (server, result),
-            Either::Right((result, _)) => (other, result),
+            Either::Right((result, _)) => (fallback_server, result),
         }
     }
 
     /// Connects and sends the hello. The first frame received must be a welcome.
     async fn open(
         server: String,
-        authorities: Option<TlsVerifier>,
+        verifier: Option<TlsVerifier>,
         hello: v1::Hello,
         time_limit: Duration,
     ) -> Result<(Self, v1::Welcome), Failure> {
         match timeout(
             time_limit,
-            Self::handshake(&server, authorities.as_ref(), hello),
+            Self::handshake(&server, verifier.as_ref(), hello),
         )
         .await
         {
@@ -105,13 +100,13 @@ impl Connection {
 
     async fn handshake(
         server: &str,
-        authorities: Option<&TlsVerifier>,
+        verifier: Option<&TlsVerifier>,
         hello: v1::Hello,
     ) -> Result<(Self, v1::Welcome), Failure> {
         let lost = |error: &dyn std::error::Error| {
             Failure::Lost(format!("{server}: {}", root_cause(error)))
         };
-        let channel = endpoint(server, authorities)
+        let channel = endpoint(server, verifier)
             .map_err(|_| Failure::Fatal(Error::Invalid(format!("{server} is not a valid URL"))))?
             .tcp_nodelay(true)
             // A session is a single call, so the server need not keep a header table for later

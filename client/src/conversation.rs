@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use crate::backoff::Backoff;
 use crate::clock::ServerClock;
 use crate::error::{Error, ServerError};
-use crate::limits::Permit;
 use crate::message::{Outgoing, SendResult};
+use crate::pending_limits::Permit;
 
 pub(crate) type Reply = oneshot::Sender<Result<SendResult, Error>>;
 
@@ -30,7 +30,8 @@ pub(crate) enum ResponseOutcome {
     Settled,
     /// The message must be resent after a backoff because of this error.
     Retry(ServerError),
-    /// The server's clock, or the estimate of it, is wrong: connect to another server, then resend.
+    /// The server's clock or the client's estimate of it is wrong: connect to another server, then
+    /// resend.
     ResyncClock(ServerError),
 }
 
@@ -39,8 +40,8 @@ pub(crate) struct Conversation {
     producer_id: u64,
     next_position: u64,
     pending: VecDeque<PendingMessage>,
-    /// The ids in `pending`. Most ids are new, and scanning `pending` for each one would take
-    /// quadratic time.
+    /// The ids of the messages in `pending`. Most ids are new, and scanning `pending` for each one
+    /// would take quadratic time.
     ids: HashSet<String>,
     /// Messages before this index have been sent on the current connection.
     next_index: usize,
@@ -54,7 +55,7 @@ pub(crate) struct Conversation {
 struct Stall {
     until: Option<Instant>,
     needs_new_producer: bool,
-    expected: Option<u64>,
+    expected_position: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -185,7 +186,7 @@ impl Conversation {
         };
         self.in_flight -= 1;
         let status = response.status();
-        let expected = response.error.as_ref().map(|error| error.expected_position);
+        let expected_position = response.error.as_ref().map(|error| error.expected_position);
         let rejection = response.error.map(ServerError::from);
         let pending = &mut self.pending[index];
         pending.in_flight = false;
@@ -206,7 +207,7 @@ impl Conversation {
             }
         };
         if rejection.retryable {
-            return self.handle_retryable_rejection(rejection, expected, now);
+            return self.handle_retryable_rejection(rejection, expected_position, now);
         }
         if rejection.code == Code::Internal {
             // The server may or may not have consumed this position, so later messages need a new
@@ -246,7 +247,7 @@ impl Conversation {
     fn handle_retryable_rejection(
         &mut self,
         rejection: ServerError,
-        expected: Option<u64>,
+        expected_position: Option<u64>,
         now: Instant,
     ) -> ResponseOutcome {
         // Back off once per burst of rejections: later messages get POSITION_GAP only because the
@@ -260,7 +261,7 @@ impl Conversation {
         let stall = self.stall.get_or_insert_default();
         let is_position_error = matches!(rejection.code, Code::PositionGap | Code::UnknownProducer);
         match rejection.code {
-            Code::PositionGap => stall.expected = expected,
+            Code::PositionGap => stall.expected_position = expected_position,
             Code::UnknownProducer => stall.needs_new_producer = true,
             _ => {}
         }
@@ -273,8 +274,8 @@ impl Conversation {
         }
         if rejection.code == Code::ClockAhead {
             for pending in &mut self.pending {
-                // The timestamp may only decrease: with a later one, an id would outlive the
-                // server's dedup entry for it.
+                // The timestamp may only decrease: if it increased, the message could still be
+                // resent after the server's dedup entry for it has expired.
                 pending.sent_at_max = pending.sent_at_ms.take().or(pending.sent_at_max);
             }
             ResponseOutcome::ResyncClock(rejection)
@@ -293,8 +294,7 @@ impl Conversation {
             return;
         };
         let first = self.pending.front().map(|pending| pending.position);
-        let expects_earlier_position =
-            matches!((first, stall.expected), (Some(first), Some(expected)) if expected < first);
+        let expects_earlier_position = matches!((first, stall.expected_position), (Some(first), Some(expected_position)) if expected_position < first);
         if stall.needs_new_producer || expects_earlier_position {
             self.renumber();
         }
@@ -303,10 +303,10 @@ impl Conversation {
     /// Rejects oversized messages that were never sent, and returns how many. Nothing may be in
     /// flight.
     pub(crate) fn reject_unsent_above(&mut self, bytes_max: usize) -> usize {
-        let before = self.pending.len();
+        let initial_count = self.pending.len();
         for pending in std::mem::take(&mut self.pending) {
-            let unsent = pending.sent_at_ms.is_none() && pending.sent_at_max.is_none();
-            if !unsent || pending.message.body.len() <= bytes_max {
+            let is_unsent = pending.sent_at_ms.is_none() && pending.sent_at_max.is_none();
+            if !is_unsent || pending.message.body.len() <= bytes_max {
                 self.pending.push_back(pending);
                 continue;
             }
@@ -316,12 +316,12 @@ impl Conversation {
                 let _ = reply.send(Ok(response.clone()));
             }
         }
-        let rejected = before - self.pending.len();
-        if rejected > 0 {
+        let rejected_count = initial_count - self.pending.len();
+        if rejected_count > 0 {
             // The rejected messages would leave gaps in the positions.
             self.renumber();
         }
-        rejected
+        rejected_count
     }
 
     /// Fails all pending messages with this error.

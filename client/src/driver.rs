@@ -16,19 +16,19 @@ use crate::backoff::Backoff;
 use crate::clock::SuspendTimer;
 use crate::connection::{Connection, Failure, failure_from_goodbye, failure_from_status};
 use crate::error::{ConnectionState, Error};
-use crate::limits::Permit;
 use crate::message::{Cursor, Event, Incoming, MessageSource, Outgoing, Receipt, SendResult};
 use crate::options::Options;
-use crate::servers::ServerList;
-use crate::state::{Effect, State};
+use crate::pending_limits::Permit;
+use crate::server_list::ServerList;
+use crate::state_machine::{Effect, State};
 use crate::tls::TlsVerifier;
 use crate::{conversation, read_marks, receipts};
 
 /// Timeout for flushing the last frames when the client closes.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Commands from the caller. A command that has to wait in the task holds a permit from the
-/// corresponding limit.
+/// Commands from the caller. A command that stays pending in the task holds a permit from the
+/// corresponding limiter.
 #[derive(Debug)]
 pub(crate) enum Command {
     Send(Outgoing, conversation::Reply, Permit),
@@ -112,8 +112,8 @@ impl Driver {
         let dropped = self.caller.dropped.clone();
         let connected = async {
             match mode {
-                ConnectMode::Network(servers, authorities) => {
-                    self.keep_connected(servers, authorities).await
+                ConnectMode::Network(servers, verifier) => {
+                    self.keep_connected(servers, verifier).await
                 }
                 ConnectMode::SingleSession(connection) => self.connect_once(connection).await,
             }
@@ -162,18 +162,18 @@ impl Driver {
     async fn keep_connected(
         &mut self,
         mut servers: ServerList,
-        authorities: Option<TlsVerifier>,
+        verifier: Option<TlsVerifier>,
     ) -> Error {
         let mut failures = 0;
         loop {
             let (first, second) = (servers.next(), servers.peek());
             let (hello, connect_timeout) = (self.hello(), self.options.connect_timeout);
-            let authorities = authorities.clone();
+            let verifier = verifier.clone();
             // Boxed, because this future is far larger than the state of a connected client.
             let connect = Box::pin(Connection::open_hedged(
                 first,
                 second.clone(),
-                authorities,
+                verifier,
                 hello,
                 connect_timeout,
             ));
@@ -226,10 +226,10 @@ impl Driver {
             Failure::Lost(reason) => (reason, self.backoff.next_delay()),
             Failure::Redirect {
                 reason,
-                servers: others,
+                servers: hints,
                 after,
             } => {
-                servers.set_hints(&others);
+                servers.set_hints(&hints);
                 (reason, after.max(self.backoff.next_delay()))
             }
             Failure::BadCursor(rejection) => {
@@ -299,11 +299,11 @@ impl Driver {
     }
 
     async fn serve(&mut self, server: &str, mut connection: Connection) -> SessionEnd {
-        let sleep = SuspendTimer::start();
+        let suspend_timer = SuspendTimer::start();
         loop {
-            // Timeouts do not advance during system sleep. By now the server has closed the
-            // connection, or the network has changed.
-            if sleep.suspended_for() >= self.options.idle_timeout {
+            // Timers do not advance during system sleep. After a sleep this long, the server has
+            // closed the connection or the network has changed.
+            if suspend_timer.suspended_for() >= self.options.idle_timeout {
                 return SessionEnd::Failed(Failure::Lost(
                     "the system resumed from sleep".to_owned(),
                 ));
@@ -384,7 +384,7 @@ impl Driver {
                     let _ = self.caller.receipts.send(receipt);
                 }
             }
-            // Dropped if the caller does not keep up.
+            // The event is dropped if the caller does not keep up.
             Effect::Ephemeral(ephemeral) => {
                 drop(self.caller.ephemeral_events.try_send(Box::new(ephemeral)))
             }
@@ -418,8 +418,8 @@ impl Driver {
         }
     }
 
-    /// Handles one event between the caller and the state. Returns true once `close_timeout` has
-    /// elapsed. Cancel-safe.
+    /// Processes one command, ack request or entry delivery for the caller. Returns true once
+    /// `close_timeout` has elapsed. Cancel-safe.
     async fn process_caller_event(&mut self) -> bool {
         let deadline = self.closing.as_ref().map(|closing| closing.deadline);
         let has_entries = !self.state.inbox.is_empty();

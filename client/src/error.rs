@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use roost_api::v1::{self, Code};
 
-use crate::servers::ServerListError;
+use crate::server_list::ServerListError;
 use crate::tls::CaLoadError;
 
 /// An error that the server returned for a request.

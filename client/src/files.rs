@@ -24,14 +24,14 @@ use crate::accounts::AccountClient;
 use crate::display_names::sanitize_display_name;
 use crate::error::{Error, ServerError};
 use crate::rpc::RpcError;
-use crate::servers::ServerList;
+use crate::server_list::ServerList;
 use crate::thumbnail;
 
 /// Maximum number of bytes uploaded per request.
 const CHUNK_BYTES: usize = 512 << 10;
 /// Timeout for a request, including the upload of its chunk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A download that receives nothing for this long resumes on another server.
+/// Time without data after which a download resumes on another server.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of consecutive retries without progress.
 const FAILURES_MAX: u32 = 10;
@@ -56,9 +56,9 @@ impl AccountClient {
     /// number of bytes stored and the total size in bytes.
     ///
     /// # Errors
-    /// - [`Error::Rejected`] with `TOO_LARGE` if the file exceeds the server's size
-    ///   limit, `QUEUE_FULL` if the user's files have reached `media.user_bytes_max`, `INVALID` if
-    ///   the file is empty or changed during the upload, `NOT_FOUND` if the upload expired or was
+    /// - [`Error::Rejected`] with `TOO_LARGE` if the file exceeds the server's size limit,
+    ///   `QUEUE_FULL` if the user's files have reached `media.user_bytes_max`, `INVALID` if the
+    ///   file is empty or changed during the upload, `NOT_FOUND` if the upload expired or was
     ///   deleted, or `FORBIDDEN` if the account is suspended.
     /// - [`Error::Unauthenticated`] if the server rejects the credentials.
     /// - [`Error::Unreachable`] if 10 consecutive retries make no progress.
@@ -105,9 +105,9 @@ impl AccountClient {
             request.header("upload-metadata", metadata.join(","))
         };
         let mut source = tokio::fs::File::open(path).await.map_err(read_failed)?;
-        let (mut url_path, mut stored) = (String::new(), 0);
-        let (mut retries, mut servers) = (RetryState::default(), self.calls.servers());
-        while url_path.is_empty() || stored < size {
+        let (mut url_path, mut offset) = (String::new(), 0);
+        let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
+        while url_path.is_empty() || offset < size {
             let attempt = async {
                 let mut channel = self.open_channel(&mut servers).await?;
                 if url_path.is_empty() {
@@ -122,22 +122,22 @@ impl AccountClient {
                 }
                 let head = |request: Builder| request.method(Method::HEAD).uri(&url_path);
                 let response = self.send_request(&mut channel, head, Bytes::new()).await?;
-                let previous = std::mem::replace(&mut stored, parse_offset(&response)?);
-                if stored > previous {
+                let previous = std::mem::replace(&mut offset, parse_offset(&response)?);
+                if offset > previous {
                     retries.reset();
                 }
-                while stored < size {
-                    let chunk = read_chunk(&mut source, stored, size).await;
+                while offset < size {
+                    let chunk = read_chunk(&mut source, offset, size).await;
                     let chunk = chunk.map_err(|error| AttemptError::Fatal(read_failed(error)))?;
                     let patch = |request: Builder| {
                         let request = request.method(Method::PATCH).uri(&url_path);
-                        let request = request.header("upload-offset", stored);
+                        let request = request.header("upload-offset", offset);
                         request.header(header::CONTENT_TYPE, "application/offset+octet-stream")
                     };
                     let response = self.send_request(&mut channel, patch, chunk).await?;
-                    stored = parse_offset(&response)?;
+                    offset = parse_offset(&response)?;
                     retries.reset();
-                    progress(stored, size);
+                    progress(offset, size);
                 }
                 Ok(())
             };
@@ -187,7 +187,7 @@ impl AccountClient {
             synced.await.map_err(|error| write_error(&path, &error))?;
         }
         if let Err(error) = self.release(from, file).await {
-            // The file expires eventually.
+            // Not fatal: the file expires eventually anyway.
             tracing::debug!(%error, "failed to release the downloaded file");
         }
         Ok(path)
@@ -206,7 +206,7 @@ impl AccountClient {
     pub async fn release(&self, from: &str, file: &File) -> Result<(), Error> {
         validate_id(file)?;
         let url_path = format!("/media/{from}/{}/release", file.id);
-        let (mut retries, mut servers) = (RetryState::default(), self.calls.servers());
+        let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
         loop {
             let attempt = async {
                 let mut channel = self.open_channel(&mut servers).await?;
@@ -244,7 +244,7 @@ impl AccountClient {
             .map_err(write_failed)?;
         let url_path = format!("/media/{from}/{}", file.id);
         let (mut received, mut digest) = (0, Context::new(&SHA256));
-        let (mut retries, mut servers) = (RetryState::default(), self.calls.servers());
+        let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
         while received < file.size {
             let attempt = async {
                 let mut channel = self.open_channel(&mut servers).await?;
@@ -290,7 +290,7 @@ impl AccountClient {
     }
 
     async fn open_channel(&self, servers: &mut ServerList) -> Result<Channel, AttemptError> {
-        let channel = self.calls.connect(servers).await;
+        let channel = self.rpc.connect(servers).await;
         channel.map_err(|error| match error {
             RpcError::Rejected(rejection) => AttemptError::Retryable(rejection.message),
             error @ RpcError::Invalid(_) => AttemptError::Fatal(error.into()),
@@ -305,7 +305,7 @@ impl AccountClient {
         body: Bytes,
     ) -> Result<Response<Body>, AttemptError> {
         let request = request(Request::builder()).header("tus-resumable", "1.0.0");
-        let request = match self.calls.authorization_header() {
+        let request = match self.rpc.authorization_header() {
             Some(value) => request.header(header::AUTHORIZATION, value),
             None => request,
         };
@@ -386,9 +386,10 @@ impl RetryState {
 
 /// Validates the file id, which the sender of the message controls and which becomes part of URLs.
 fn validate_id(file: &File) -> Result<(), Error> {
-    let is_id = file.id.len() == ID_DIGITS && file.id.bytes().all(|it| it.is_ascii_hexdigit());
-    let rejected = || ServerError::new(Code::Invalid, "the message has no valid file id").into();
-    is_id.then_some(()).ok_or_else(rejected)
+    let is_valid =
+        file.id.len() == ID_DIGITS && file.id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let invalid_id = || ServerError::new(Code::Invalid, "the message has no valid file id").into();
+    is_valid.then_some(()).ok_or_else(invalid_id)
 }
 
 fn write_error(path: &Path, error: &std::io::Error) -> Error {
@@ -437,8 +438,8 @@ fn truncate_name(name: &str) -> String {
 
 /// Returns a file name that cannot escape its directory or disguise its type.
 fn safe_file_name(name: &str) -> String {
-    let last = name.rsplit(['/', '\\']).next().unwrap_or_default();
-    let cleaned = truncate_name(&sanitize_display_name(last));
+    let base_name = name.rsplit(['/', '\\']).next().unwrap_or_default();
+    let cleaned = truncate_name(&sanitize_display_name(base_name));
     match cleaned.trim_matches(['.', ' ']) {
         "" => "file".to_owned(),
         cleaned => cleaned.to_owned(),

@@ -50,8 +50,8 @@ pub(crate) struct Inbox {
     /// Highest cursor received.
     received: Option<Cursor>,
     /// The last seq before each jump, newest first.
-    before_jumps: VecDeque<u64>,
-    /// Received, but not yet passed to the caller.
+    seqs_before_jumps: VecDeque<u64>,
+    /// Entries that were received but not yet passed to the caller.
     buffered: VecDeque<Incoming>,
     buffered_max: usize,
 }
@@ -61,7 +61,7 @@ impl Inbox {
     pub(crate) fn new(from: Option<Cursor>, before_jumps: &[u64], window: usize) -> Self {
         Self {
             received: from,
-            before_jumps: before_jumps.iter().copied().take(JUMPS_MAX).collect(),
+            seqs_before_jumps: before_jumps.iter().copied().take(JUMPS_MAX).collect(),
             buffered: VecDeque::new(),
             buffered_max: window.saturating_add(SLACK_ENTRIES).saturating_mul(2),
         }
@@ -80,7 +80,9 @@ impl Inbox {
     /// Returns the value of `Attach.received_seqs`.
     pub(crate) fn received_seqs(&self) -> Vec<u64> {
         let newest = self.received.map(|cursor| cursor.seq).into_iter();
-        newest.chain(self.before_jumps.iter().copied()).collect()
+        newest
+            .chain(self.seqs_before_jumps.iter().copied())
+            .collect()
     }
 
     /// Resumes from `to`. `stored` is the last cursor that the caller acknowledged.
@@ -95,7 +97,8 @@ impl Inbox {
     /// Buffers the entries of a frame.
     ///
     /// # Errors
-    /// Fails if the server sent more entries than the window allows.
+    /// Returns the reason to reconnect, as a string, if the server sent more entries than the
+    /// window allows.
     pub(crate) fn handle_entries(&mut self, frame: v1::Entries) -> Result<(), &'static str> {
         let incarnation = frame.incarnation;
         let own = frame.own;
@@ -191,8 +194,8 @@ impl Inbox {
 
     fn record_jump(&mut self, from: Option<Cursor>) {
         if let Some(from) = from {
-            self.before_jumps.push_front(from.seq);
-            self.before_jumps.truncate(JUMPS_MAX);
+            self.seqs_before_jumps.push_front(from.seq);
+            self.seqs_before_jumps.truncate(JUMPS_MAX);
         }
     }
 }

@@ -34,24 +34,24 @@ mod ephemeral;
 mod error;
 mod files;
 mod inbox;
-mod limits;
 mod message;
 mod options;
+mod pending_limits;
 mod pipeline;
 mod read_marks;
 mod receipts;
 mod round_robin;
 #[doc(hidden)]
 pub mod rpc;
-mod servers;
-mod state;
+mod send_window;
+mod server_list;
+mod state_machine;
 mod status_queries;
 mod streams;
 #[cfg(test)]
 mod tests;
 mod thumbnail;
 mod tls;
-mod window;
 
 pub use accounts::{AccountClient, Accounts, SentPin};
 pub use client::{Client, SendHandle};

@@ -75,7 +75,7 @@ pub struct SendResult {
     /// - `POSITION_TAKEN`: the server processed the message, but no longer has the result.
     /// - `INTERNAL`: the server failed. The message may have been accepted.
     pub error: Option<ServerError>,
-    /// Number of the watch during which the message was last sent, or 0 for none.
+    /// Number of the watch during which the message was last sent, or 0 if no watch was active.
     pub(crate) watch: u64,
 }
 
@@ -133,7 +133,7 @@ impl From<AcceptedMessage> for SendResult {
 }
 
 /// Minimum length, in seqs, of a skipped range that indicates data loss on the server. Entries may
-/// be missing, but the length of the range is not their count.
+/// be missing, but the length of the range does not indicate how many.
 pub const LOST_RANGE_MIN: u64 = 1 << 31;
 
 /// An item from the user's queue. Seqs never repeat or decrease within an incarnation.
@@ -378,7 +378,8 @@ fn format_group_notice(changed: &v1::GroupNotice) -> String {
         }
     }
     let roles = changed.roles.iter();
-    let roles = roles.map(|it| format!(", {} is now {}", it.user, role_name(it.role())));
+    let roles =
+        roles.map(|member| format!(", {} is now {}", member.user, role_name(member.role())));
     text + &roles.collect::<String>()
 }
 
@@ -408,7 +409,7 @@ fn format_contact_notice(changed: &v1::ContactNotice) -> String {
 /// A status update for messages that this user sent to `peer`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// Increases with every receipt for this user. Pass it to
+    /// Revision number, which increases with every receipt for this user. Pass it to
     /// [`Client::ack_receipts`](crate::Client::ack_receipts).
     pub revision: u64,
     /// The recipient of the messages.
@@ -485,6 +486,6 @@ pub(crate) struct Outgoing {
     pub(crate) urgent: bool,
     pub(crate) relates_to: Option<Box<v1::Reference>>,
     pub(crate) created_at: Moment,
-    /// Set by the caller. Defaults to `created_at`, converted to the server's clock.
+    /// Timestamp supplied by the caller. Defaults to `created_at`, converted to the server's clock.
     pub(crate) sent_at_ms: Option<u64>,
 }

@@ -39,8 +39,9 @@ pub struct Options {
     /// Maximum number of messages to one recipient awaiting a result, so that a stalled
     /// conversation cannot starve the others. Default: 256.
     pub conversation_pending_max: usize,
-    /// Maximum number of messages in stalled conversations, which are those waiting to retry a
-    /// rejected message. They count toward `pending_max` only beyond this limit. Default: 4,096.
+    /// Maximum number of messages in stalled conversations, that is, conversations waiting to retry
+    /// a rejected message. Only messages beyond this limit count toward `pending_max`. Default:
+    /// 4,096.
     pub stalled_max: usize,
     /// Maximum number of concurrent [`wait_status`](crate::Client::wait_status) calls. Further
     /// calls first wait for capacity. Default: 16,384.
@@ -151,11 +152,11 @@ pub struct AttachOptions {
     /// Cursor up to which the caller has stored all entries. `None` starts at the server's cursor
     /// for the device.
     pub cursor: Option<Cursor>,
-    /// Maximum number of unacknowledged entries. The server caps it at its own maximum, which 0
-    /// also selects. Default: 256.
+    /// Maximum number of unacknowledged entries. The server caps it at its own maximum; 0 selects
+    /// that maximum. Default: 256.
     pub window_entries: u32,
     /// Maximum total body size of unacknowledged entries, in bytes. The server caps it at its own
-    /// maximum, which 0 also selects. Default: 0.
+    /// maximum; 0 selects that maximum. Default: 0.
     pub window_bytes: u64,
 }
 

@@ -15,10 +15,10 @@ use crate::conversation::{
     Conversation, Reply, ResponseOutcome, generate_producer_id, too_large_response,
 };
 use crate::error::Error;
-use crate::limits::Permit;
 use crate::message::Outgoing;
+use crate::pending_limits::Permit;
 use crate::round_robin::RoundRobin;
-use crate::window::Window;
+use crate::send_window::Window;
 
 /// Number of tracked conversations at which idle ones are evicted, along with their producer state.
 const IDLE_CONVERSATIONS_MAX: usize = 4096;
@@ -57,8 +57,8 @@ impl Pipeline {
         }
     }
 
-    /// Enqueues a message. The permit is released with the result. If a message with this id is
-    /// already pending, it is not sent twice: both callers get the same result.
+    /// Enqueues a message. The permit is released when the result is available. If a message with
+    /// this id is already pending, it is not sent twice: both callers get the same result.
     pub(crate) fn push(&mut self, message: Outgoing, reply: Reply, permit: Permit) {
         let to: Arc<str> = message.to.as_str().into();
         self.evict_idle();

@@ -10,14 +10,14 @@ use tokio::time::Instant;
 use crate::backoff::Backoff;
 use crate::error::{Error, ServerError};
 use crate::inbox::Rewind;
-use crate::limits::Permit;
 use crate::message::{Cursor, MessageSource};
+use crate::pending_limits::Permit;
 
 pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
 
 #[derive(Debug)]
 pub(crate) struct ReadMarks {
-    /// Bounded by the permits of the pending marks.
+    /// Conversations with pending marks. Each mark holds a permit, which bounds their number.
     conversations: BTreeMap<String, Conversation>,
     backoff: Backoff,
 }
@@ -151,7 +151,7 @@ impl ReadMarks {
         }
     }
 
-    /// Moves marks on discarded entries back to the last remaining entry.
+    /// Moves marks that point to discarded entries back to the last remaining entry.
     pub(crate) fn rewind(&mut self, rewind: &Rewind) {
         if rewind.is_empty() {
             return;

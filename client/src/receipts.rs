@@ -16,13 +16,13 @@ use tokio::time::Instant;
 
 use crate::backoff::Backoff;
 use crate::error::{Error, ServerError};
-use crate::limits::Permit;
 use crate::message::{Cursor, Receipt, SendResult};
+use crate::pending_limits::Permit;
+use crate::send_window::Window;
 use crate::status_queries::StatusQueries;
-use crate::window::Window;
 
-/// Maximum number of conversations whose receipts are retained. At the limit, all are discarded and
-/// the client queries every tracked message.
+/// Maximum number of conversations whose receipts are retained. At the limit, all retained receipts
+/// are discarded and the client queries every tracked message.
 const WATERMARKS_MAX: usize = 4096;
 /// Maximum number of ranges retained per conversation. Exceeding it discards all retained receipts,
 /// and the client queries every tracked message.
@@ -46,8 +46,9 @@ pub(crate) struct ReceiptTracker {
 struct TrackedMessage {
     result: SendResult,
     waiters: Vec<(Status, Reply, Permit)>,
-    /// Whether the status was known at some point in the current watch, so that receipts apply.
-    covered: bool,
+    /// Whether the message's status was known at some point during the current watch. Receipts
+    /// apply to the message only if this is set.
+    is_covered: bool,
 }
 
 #[derive(Debug, Default)]
@@ -62,7 +63,7 @@ impl Watermarks {
     fn status(&self, seq: u64) -> Status {
         let ranges = self.ranges.iter();
         let reported = ranges.filter(|((first, last), _)| (*first..=*last).contains(&seq));
-        // The highest status is the latest.
+        // Statuses only advance, so the highest one is the most recent.
         match reported.map(|(_, status)| *status).max() {
             Some(Status::Expired) => Status::Expired,
             reported if seq <= self.read || reported == Some(Status::Read) => Status::Read,
@@ -83,7 +84,7 @@ impl ReceiptTracker {
         }
     }
 
-    /// Returns the number of the current watch, or 0 for none.
+    /// Returns the number of the current watch, or 0 if no watch is active.
     pub(crate) fn watch(&self) -> u64 {
         if self.watching { self.watch } else { 0 }
     }
@@ -104,10 +105,10 @@ impl ReceiptTracker {
             .or_insert_with(|| TrackedMessage {
                 result: result.clone(),
                 waiters: Vec::new(),
-                covered: false,
+                is_covered: false,
             });
-        tracked.covered |= covered;
-        let covered = tracked.covered;
+        tracked.is_covered |= covered;
+        let covered = tracked.is_covered;
         if result.status as i32 > tracked.result.status as i32 {
             tracked.result = result;
         }
@@ -163,17 +164,17 @@ impl ReceiptTracker {
     }
 
     fn resolve_waiters(&mut self, receipt: &Receipt) {
-        let mut done = Vec::new();
+        let mut resolved_keys = Vec::new();
         for (key, tracked) in &mut self.tracked {
             if key.0 != receipt.peer {
                 continue;
             }
             advance_status(tracked, status_from_receipts(&self.watermarks, tracked));
             if tracked.waiters.is_empty() {
-                done.push(key.clone());
+                resolved_keys.push(key.clone());
             }
         }
-        for key in done {
+        for key in resolved_keys {
             self.remove(&key);
         }
     }
@@ -249,7 +250,7 @@ impl ReceiptTracker {
                     .map(Cursor::from)
                     .or(tracked.result.message_ref);
                 advance_status(tracked, status);
-                tracked.covered = is_current;
+                tracked.is_covered = is_current;
                 advance_status(tracked, status_from_receipts(&self.watermarks, tracked));
             }
         }
@@ -273,7 +274,7 @@ impl ReceiptTracker {
         self.queries.clear();
         self.watermarks.clear();
         for tracked in self.tracked.values_mut() {
-            tracked.covered = false;
+            tracked.is_covered = false;
         }
     }
 
@@ -289,7 +290,7 @@ impl ReceiptTracker {
     fn reset_watermarks(&mut self) {
         self.watermarks.clear();
         for ((to, id), tracked) in &mut self.tracked {
-            tracked.covered = false;
+            tracked.is_covered = false;
             self.queries.push(to, id);
         }
     }
@@ -308,7 +309,7 @@ fn status_from_receipts(
     tracked
         .result
         .message_ref
-        .filter(|_| tracked.covered)
+        .filter(|_| tracked.is_covered)
         .and_then(|message_ref| {
             let watermarks =
                 watermarks.get(&(tracked.result.to.clone(), message_ref.incarnation))?;

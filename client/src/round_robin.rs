@@ -1,19 +1,19 @@
-//! Round-robin scheduling of conversations. Those that may have something to send take turns;
-//! others are paused until a deadline.
+//! Round-robin scheduling of conversations. Conversations that may have something to send take
+//! turns, and those that are backing off are paused until a deadline.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::window::Window;
+use crate::send_window::Window;
 
 #[derive(Debug, Default)]
 pub(crate) struct RoundRobin {
     ready: VecDeque<Arc<str>>,
     /// The conversations in `ready`.
     queued: HashSet<Arc<str>>,
-    /// Ordered by deadline.
+    /// Paused conversations, ordered by deadline.
     paused: BTreeSet<(Instant, Arc<str>)>,
 }
 
@@ -25,9 +25,9 @@ impl RoundRobin {
         }
     }
 
-    /// Returns whether a conversation has something to send and capacity in the window.
-    /// Conversations ahead of it that cannot send are dequeued, and must be enqueued again once
-    /// they can: after a response, after their backoff, or on the next connection.
+    /// Returns whether any queued conversation has something to send and capacity in the window.
+    /// Dequeues conversations at the front that cannot send. The caller must enqueue them again
+    /// once they can: after a response, after their backoff, or on the next connection.
     pub(crate) fn has_next(&mut self, window: &Window, can_send: impl Fn(&str) -> bool) -> bool {
         while window.has_capacity()
             && let Some(first) = self.ready.front()

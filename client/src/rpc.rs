@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use crate::connection::root_cause;
 use crate::error::{Error, ServerError, describe_grpc_status};
-use crate::servers::{ServerList, ServerListError};
+use crate::server_list::{ServerList, ServerListError};
 use crate::tls::{Trust, endpoint};
 
 /// Timeout for one call to one server.
@@ -23,8 +23,8 @@ const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between rounds, which gives a shard time to elect a leader.
 const ROUND_DELAY: Duration = Duration::from_millis(700);
 
-/// Maximum retry-after delay that a call waits out automatically. A longer one is returned to the
-/// caller.
+/// Maximum retry-after delay for which a call waits and retries automatically. With a longer delay,
+/// the rejection is returned to the caller.
 const DELAY_MAX: Duration = Duration::from_secs(15);
 /// Maximum sum of the retry-after delays of one call.
 const TOTAL_DELAY_MAX: Duration = Duration::from_secs(60);
@@ -125,10 +125,10 @@ impl RpcClient {
 
     /// Connects to the next of these servers, for requests other than gRPC.
     pub(crate) async fn connect(&self, servers: &mut ServerList) -> Result<Channel, RpcError> {
-        let authorities = servers.load_verifier(&self.trust);
-        let authorities = authorities.map_err(|error| RpcError::Invalid(error.to_string()))?;
+        let verifier = servers.load_verifier(&self.trust);
+        let verifier = verifier.map_err(|error| RpcError::Invalid(error.to_string()))?;
         let server = servers.next();
-        let endpoint = endpoint(&server, authorities.as_ref())
+        let endpoint = endpoint(&server, verifier.as_ref())
             .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?;
         let connected = endpoint.connect_timeout(CALL_TIMEOUT).connect().await;
         connected.map_err(|error| {
@@ -147,7 +147,7 @@ impl RpcClient {
         message: Q,
         call: impl AsyncFn(C, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, RpcError> {
-        let mut waited = Duration::ZERO;
+        let mut total_delay = Duration::ZERO;
         loop {
             let error = match self.try_servers(&client, message.clone(), &call).await {
                 Ok(response) => return Ok(response),
@@ -155,9 +155,9 @@ impl RpcClient {
             };
             let delay = error.rate_limit_delay().map(|delay| delay.max(ROUND_DELAY));
             let is_short =
-                |delay: &Duration| *delay <= DELAY_MAX && waited + *delay <= TOTAL_DELAY_MAX;
+                |delay: &Duration| *delay <= DELAY_MAX && total_delay + *delay <= TOTAL_DELAY_MAX;
             let delay = delay.filter(is_short).ok_or(error)?;
-            waited += delay;
+            total_delay += delay;
             // Jitter prevents a thundering herd.
             tokio::time::sleep(delay.mul_f64(rand::random_range(1.0..1.25))).await;
         }
@@ -172,8 +172,8 @@ impl RpcClient {
     ) -> Result<A, RpcError> {
         let deadline = Instant::now() + TOTAL_TIMEOUT;
         let mut servers = self.servers.clone();
-        let authorities = servers.load_verifier(&self.trust);
-        let authorities = authorities.map_err(|error| RpcError::Invalid(error.to_string()))?;
+        let verifier = servers.load_verifier(&self.trust);
+        let verifier = verifier.map_err(|error| RpcError::Invalid(error.to_string()))?;
         let mut last_error = RpcError::unavailable("no server was tried");
         for attempt in 0..ROUNDS * servers.len() {
             if Instant::now() >= deadline {
@@ -183,7 +183,7 @@ impl RpcClient {
                 tokio::time::sleep(ROUND_DELAY).await;
             }
             let server = servers.next();
-            let channel = endpoint(&server, authorities.as_ref())
+            let channel = endpoint(&server, verifier.as_ref())
                 .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?
                 .connect_timeout(CALL_TIMEOUT)
                 .timeout(CALL_TIMEOUT);

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::backoff::Backoff;
 use crate::error::ServerError;
 use crate::round_robin::RoundRobin;
-use crate::window::Window;
+use crate::send_window::Window;
 
 #[derive(Debug)]
 pub(crate) struct StatusQueries {
@@ -21,7 +21,7 @@ pub(crate) struct StatusQueries {
 
 #[derive(Debug)]
 struct Conversation {
-    /// Message ids. The order is irrelevant.
+    /// Ids of the messages to query. The order is irrelevant.
     queued: BTreeSet<String>,
     /// Message ids, each with the watch during which its query was sent.
     in_flight: HashMap<String, u64>,
@@ -79,9 +79,9 @@ impl StatusQueries {
         self.scheduler.has_next(window, can_send)
     }
 
-    /// Returns the recipient and id of the next query, which is sent during `watch`. The query is
-    /// deferred while its message `is_being_sent`, because the two responses would be
-    /// indistinguishable.
+    /// Returns the recipient and message id of the next query, and records it as sent during
+    /// `watch`. A query is deferred while `is_being_sent` returns true for its message, because the
+    /// responses to the message and the query would be indistinguishable.
     pub(crate) fn next(
         &mut self,
         now: Instant,

@@ -22,7 +22,7 @@ pub(crate) fn media_type(path: &Path) -> &'static str {
     let guess = mime_guess::from_path(path).first_raw();
     let is_amr = || {
         path.extension()
-            .is_some_and(|it| it.eq_ignore_ascii_case("amr"))
+            .is_some_and(|extension| extension.eq_ignore_ascii_case("amr"))
     };
     match guess {
         Some(guess) => guess,
@@ -74,8 +74,9 @@ fn encode(pixels: &RgbImage) -> Result<Vec<u8>, ImageError> {
     Ok(buffer.into_inner())
 }
 
-/// Generates four blurred colors, which apps show until they have downloaded a video or an image
-/// that cannot be decoded here. The colors are derived from the file's SHA-256, so they are stable.
+/// Generates a placeholder of four blurred colors for a video, or for an image that cannot be
+/// decoded here. Apps show it until they have downloaded the file. The colors are derived from the
+/// file's SHA-256, so they are stable.
 pub(crate) fn placeholder(digest: &[u8]) -> Vec<u8> {
     // Avoid black and white.
     let color = |index: usize| digest.get(index).map_or(128, |byte| 64 + byte / 2);

@@ -85,8 +85,8 @@ impl From<Arc<dyn ServerCertVerifier>> for TlsVerifier {
 impl TlsVerifier {
     /// Loads the trusted certificate authorities.
     pub(crate) fn load(trust: &Trust) -> Result<Self, CaLoadError> {
-        // tonic uses the process-wide default provider. One that the application has already
-        // installed is kept.
+        // tonic uses the process-wide default provider. If the application has already installed
+        // one, it is kept.
         drop(Arc::unwrap_or_clone(crypto_provider()).install_default());
         // Shared, because a process may have thousands of clients and the system trust store takes
         // about 100 kB.
@@ -99,15 +99,15 @@ impl TlsVerifier {
             Trust::File(path) => path,
             Trust::Verifier(verifier) => return Ok(Arc::clone(verifier).into()),
         };
-        let failed = |reason: String| CaLoadError::File {
+        let file_error = |reason: String| CaLoadError::File {
             path: path.to_owned(),
             reason,
         };
         let certificates: Result<Vec<_>, _> =
             CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-        let certificates = certificates.map_err(|error| failed(error.to_string()))?;
+        let certificates = certificates.map_err(|error| file_error(error.to_string()))?;
         let ca_verifier = Self::new(certificates.clone())
-            .ok_or_else(|| failed("the file contains no valid certificate".to_owned()))?;
+            .ok_or_else(|| file_error("the file contains no valid certificate".to_owned()))?;
         let pinned: Arc<dyn ServerCertVerifier> = Arc::new(PinnedVerifier {
             certificates,
             fallback: ca_verifier.verifier,

@@ -7,14 +7,14 @@
 //!
 //! An input that finds a bug becomes a regression test next to the decoder, or a seed here.
 
-mod clients;
+mod client_input;
 mod connection;
-mod files;
+mod file_formats;
 #[cfg(test)]
 mod mutator;
-mod peers;
-mod rows;
-mod state;
+mod peer_frames;
+mod state_machines;
+mod store_rows;
 
 use std::cell::OnceCell;
 
@@ -60,22 +60,22 @@ targets! {
     /// The first bytes of a connection, on a TLS port and a plaintext port.
     connection: connection::read, connection::seeds, 1_000;
     /// Session frames: gRPC framing with its size limit, and protobuf.
-    client_frames: clients::frames, clients::frames_seeds, 20_000;
+    client_frames: client_input::frames, client_input::frames_seeds, 20_000;
     /// Requests of the accounts and admin APIs.
-    requests: clients::requests, clients::requests_seeds, 20_000;
+    requests: client_input::requests, client_input::requests_seeds, 20_000;
     /// Error details in a gRPC status, which clients and nodes parse.
-    status: clients::status, clients::status_seeds, 20_000;
+    status: client_input::status, client_input::status_seeds, 20_000;
     /// The `authorization` header.
-    authorization: clients::authorization, clients::authorization_seeds, 20_000;
+    authorization: client_input::authorization, client_input::authorization_seeds, 20_000;
     /// User ids, device names and phone numbers.
-    names: clients::names, clients::names_seeds, 2_000;
+    names: client_input::names, client_input::names_seeds, 2_000;
     /// XMPP streams, and the conversion of their messages.
     xmpp: roost_xmpp::fuzzing::xmpp_stream, roost_xmpp::fuzzing::xmpp_streams, 20_000;
 
     // From peers.
 
     /// Peer link frames, at both ends.
-    peer_frames: peers::frames, peers::frames_seeds, 5_000;
+    peer_frames: peer_frames::frames, peer_frames::frames_seeds, 5_000;
     /// Raft requests and responses, and snapshot chunks.
     raft_messages: roost_cluster::raft::fuzzing::raft_message, roost_cluster::raft::fuzzing::raft_messages, 20_000;
 
@@ -84,17 +84,17 @@ targets! {
     /// Raft log entries, votes and progress.
     raft_values: roost_cluster::raft::fuzzing::raft_value, roost_cluster::raft::fuzzing::raft_values, 20_000;
     /// Row keys.
-    keys: rows::keys, rows::keys_seeds, 20_000;
+    keys: store_rows::keys, store_rows::keys_seeds, 20_000;
     /// Row values and their checksums.
-    values: rows::values, rows::values_seeds, 20_000;
+    values: store_rows::values, store_rows::values_seeds, 20_000;
     /// Commands from the log, applied to a user shard and to the meta shard.
-    commands: state::apply, state::seeds, 500;
+    commands: state_machines::apply, state_machines::seeds, 500;
     /// Record headers in RocksDB's log files, which are checked before the store is opened.
-    log_headers: files::log_headers, files::log_headers_seeds, 2_000;
+    log_headers: file_formats::log_headers, file_formats::log_headers_seeds, 2_000;
     /// Config files.
-    config: files::config, files::config_seeds, 1_000;
+    config: file_formats::config, file_formats::config_seeds, 1_000;
     /// Credentials files of the client library.
-    credentials: files::credentials, files::credentials_seeds, 5_000;
+    credentials: file_formats::credentials, file_formats::credentials_seeds, 5_000;
 }
 
 thread_local! {

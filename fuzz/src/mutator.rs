@@ -47,8 +47,8 @@ fn pick<'s>(seeds: &'s [Vec<u8>], rng: &mut SmallRng) -> &'s Vec<u8> {
     &seeds[rng.random_range(0..seeds.len())]
 }
 
-/// A panic in a task reaches only its join handle, so a hook counts panics. A target's runtime runs
-/// all tasks on the test's thread.
+/// Installs a hook that counts panics, because a panic in a task otherwise reaches only its join
+/// handle. The count is thread-local, since a target's runtime runs all tasks on the test's thread.
 fn install_panic_counter() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -61,10 +61,10 @@ fn install_panic_counter() {
 }
 
 fn run_input(name: &str, read: fn(&[u8]), input: &[u8]) {
-    let panicked = panic::catch_unwind(|| read(input)).is_err();
+    let has_panicked = panic::catch_unwind(|| read(input)).is_err();
     let panics = PANICS.with(Cell::take);
     assert!(
-        !panicked && panics == 0,
+        !has_panicked && panics == 0,
         "{name} panicked on this input: b\"{}\"",
         input.escape_ascii()
     );

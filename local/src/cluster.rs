@@ -53,18 +53,18 @@ impl Cluster {
     ///
     /// Fails if a port is in use or a process cannot be spawned.
     pub fn start_all(&mut self) -> Result<(), Error> {
-        let mut stopped: Vec<&mut Node> = self.stopped().collect();
+        let mut stopped: Vec<&mut Node> = self.stopped_nodes().collect();
         stopped.iter().try_for_each(|node| node.check_ports())?;
         stopped.iter_mut().try_for_each(|node| node.start())
     }
 
-    fn stopped(&mut self) -> impl Iterator<Item = &mut Node> {
+    fn stopped_nodes(&mut self) -> impl Iterator<Item = &mut Node> {
         self.nodes
             .iter_mut()
             .filter_map(|node| (!node.is_running()).then_some(node))
     }
 
-    fn running(&mut self) -> impl Iterator<Item = &mut Node> {
+    fn running_nodes(&mut self) -> impl Iterator<Item = &mut Node> {
         self.nodes
             .iter_mut()
             .filter_map(|node| node.is_running().then_some(node))
@@ -169,7 +169,7 @@ impl Cluster {
     ///
     /// [`Error::Process`] if a process cannot be signaled.
     pub async fn stop(&mut self, grace: Duration) -> Result<(), Error> {
-        let mut running: Vec<&mut Node> = self.running().collect();
+        let mut running: Vec<&mut Node> = self.running_nodes().collect();
         running.iter().try_for_each(|node| node.send_terminate())?;
         let deadline = Instant::now() + grace;
         for node in &mut running {
@@ -187,7 +187,7 @@ impl Cluster {
     ///
     /// [`Error::Process`] if a process cannot be signaled.
     pub async fn kill_all(&mut self) -> Result<(), Error> {
-        let mut running: Vec<&mut Node> = self.running().collect();
+        let mut running: Vec<&mut Node> = self.running_nodes().collect();
         running.iter().try_for_each(|node| node.send_kill())?;
         for node in &mut running {
             node.wait().await?;

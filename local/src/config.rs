@@ -1,8 +1,8 @@
 //! Cluster configuration, and rendering of each node's config as TOML.
 //!
 //! The keys are those of `roost node --config FILE`. The caller's TOML is merged over the defaults
-//! table by table, first the cluster's and then the node's, so a test can change one setting
-//! without repeating the others.
+//! table by table: first the cluster-wide TOML, then the per-node TOML. A test can therefore change
+//! one setting without repeating the rest.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use toml::{Table, Value};
 
-use crate::ports::{Addresses, BLOCK, NODES_MAX};
+use crate::ports::{Addresses, BASE_PORT_STRIDE, NODES_MAX};
 use crate::{Error, SmsSink};
 
 /// Default cluster token, in the format of `roost token`. Needed because test nodes may listen on
@@ -49,11 +49,11 @@ pub struct Overrides {
     /// Listen address; defaults to 127.0.0.1. A non-loopback address adds `insecure = true` to the
     /// node's config, unless clients use TLS.
     pub host: Option<IpAddr>,
-    /// TOML to merge over the cluster's.
+    /// TOML to merge over the cluster-wide TOML.
     pub toml: String,
     /// Additional environment variables for the process.
     pub env: BTreeMap<OsString, OsString>,
-    /// Binary to run instead of the cluster's.
+    /// Binary to run instead of the cluster-wide binary.
     pub binary: Option<PathBuf>,
     /// Command prefix, for example `ip netns exec host-2` or `strace -f -o FILE`.
     pub prefix: Vec<OsString>,
@@ -86,8 +86,8 @@ impl Config {
         Self { nodes, ..self }
     }
 
-    /// Sets the number of nodes, starting with node 1, that bootstrap the cluster. The others join
-    /// it. The default is all nodes.
+    /// Sets the number of nodes, starting with node 1, that bootstrap the cluster. The remaining
+    /// nodes join it. The default is all nodes.
     #[must_use]
     pub fn bootstrap_nodes(self, bootstrap_nodes: u16) -> Self {
         Self {
@@ -102,8 +102,8 @@ impl Config {
         Self { shards, ..self }
     }
 
-    /// Sets the number of replicas per shard. The default is three. With fewer nodes, each node
-    /// holds one replica.
+    /// Sets the number of replicas per shard. The default is three. With fewer nodes than that,
+    /// each node holds one replica of every shard.
     #[must_use]
     pub fn replication_factor(self, replicas: u32) -> Self {
         Self {
@@ -138,8 +138,8 @@ impl Config {
         }
     }
 
-    /// Routes the nodes' SMS messages and push notifications to this sink, with no effective SMS
-    /// budget. Without a sink, sign-up is disabled.
+    /// Routes the nodes' SMS messages and push notifications to this sink, with an effectively
+    /// unlimited SMS budget. Without a sink, sign-up is disabled.
     #[must_use]
     pub fn sms_sink(self, sink: &SmsSink) -> Self {
         let webhook = (sink.url().to_owned(), sink.secret_file().to_owned());
@@ -187,7 +187,7 @@ impl Config {
                 self.nodes
             )));
         }
-        if self.base_port.checked_add(BLOCK).is_none() {
+        if self.base_port.checked_add(BASE_PORT_STRIDE).is_none() {
             return Err(Error::Invalid(format!(
                 "base port {} is too high to fit the ports of all nodes",
                 self.base_port

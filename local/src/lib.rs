@@ -20,11 +20,11 @@ mod certificate;
 mod cluster;
 mod config;
 mod error;
+mod fake_sms_and_push;
 mod http;
 mod log;
 mod node;
 mod ports;
-mod sms_sink;
 #[cfg(test)]
 mod tests;
 
@@ -32,7 +32,7 @@ pub use certificate::Certificate;
 pub use cluster::Cluster;
 pub use config::{Config, Overrides};
 pub use error::Error;
+pub use fake_sms_and_push::{PushNotification, SinkEvent, SmsMessage, SmsSink};
 pub use http::{HttpResponse, get};
 pub use node::Node;
 pub use ports::{NODES_MAX, free_base_port};
-pub use sms_sink::{PushNotification, SinkEvent, SmsMessage, SmsSink};

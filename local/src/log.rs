@@ -29,8 +29,8 @@ pub(crate) fn open(path: &Path) -> Result<File, Error> {
 /// Returns the last lines of the log at `path`, or the reason why it cannot be read.
 pub(crate) fn tail(path: &Path) -> String {
     match read_tail(path) {
-        Ok(end) if end.trim().is_empty() => "(the log is empty)".to_owned(),
-        Ok(end) => last_lines(&end),
+        Ok(text) if text.trim().is_empty() => "(the log is empty)".to_owned(),
+        Ok(text) => last_lines(&text),
         Err(error) => format!("(cannot read the log: {error})"),
     }
 }
@@ -39,9 +39,9 @@ fn read_tail(path: &Path) -> std::io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
-    let mut end = Vec::new();
-    file.take(TAIL_BYTES).read_to_end(&mut end)?;
-    Ok(String::from_utf8_lossy(&end).into_owned())
+    let mut bytes = Vec::new();
+    file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn last_lines(text: &str) -> String {

@@ -28,7 +28,7 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
 /// One node of a [`Cluster`](crate::Cluster), running or not.
 #[derive(Debug)]
 pub struct Node {
-    k: u16,
+    number: u16,
     name: String,
     addresses: Addresses,
     overrides: Overrides,
@@ -50,7 +50,7 @@ impl Node {
     pub(crate) fn new(config: Arc<Config>, k: u16) -> Self {
         let overrides = config.overrides(k);
         Self {
-            k,
+            number: k,
             name: name(k),
             addresses: config.addresses(k),
             overrides,
@@ -62,7 +62,7 @@ impl Node {
 
     /// Returns the node's number, starting at 1.
     pub fn number(&self) -> u16 {
-        self.k
+        self.number
     }
 
     /// Returns the node's name, for example `node-2`.
@@ -125,7 +125,7 @@ impl Node {
 
     /// Returns the node's data directory.
     pub fn data_dir(&self) -> PathBuf {
-        self.config.node_dir(self.k)
+        self.config.node_dir(self.number)
     }
 
     /// Returns the path of the node's config file, which is rewritten on every start.
@@ -193,7 +193,7 @@ impl Node {
     ///
     /// [`Error::Toml`] if the extra TOML is invalid; [`Error::File`] if a file cannot be written.
     pub fn write_config(&self) -> Result<(), Error> {
-        let text = self.config.render(self.k, &self.overrides)?;
+        let text = self.config.render(self.number, &self.overrides)?;
         let data_dir = self.data_dir();
         fs::create_dir_all(&data_dir).map_err(Error::file(&data_dir))?;
         let file = self.config_file();
@@ -202,8 +202,8 @@ impl Node {
 
     fn spawn(&self) -> Result<Process, Error> {
         let log_file = self.log_file();
-        let output = log::open(&log_file)?;
-        let errors = output.try_clone().map_err(Error::file(&log_file))?;
+        let stdout = log::open(&log_file)?;
+        let stderr = stdout.try_clone().map_err(Error::file(&log_file))?;
         let binary = self
             .overrides
             .binary
@@ -218,8 +218,8 @@ impl Node {
             .arg(self.config_file())
             .envs(&self.overrides.env)
             .stdin(Stdio::piped())
-            .stdout(output)
-            .stderr(errors)
+            .stdout(stdout)
+            .stderr(stderr)
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -258,7 +258,7 @@ impl Node {
                     node: self.name.clone(),
                 });
             }
-            let last = match self.get("/readyz").await {
+            let last_response = match self.get("/readyz").await {
                 Ok(HttpResponse { status: 200, .. }) => return Ok(()),
                 Ok(HttpResponse { status, body }) => format!("{status} {}", body.trim()),
                 Err(error) => error.to_string(),
@@ -268,7 +268,7 @@ impl Node {
                 return Err(Error::NotReady {
                     node,
                     after: limit,
-                    last,
+                    last: last_response,
                     log,
                     tail,
                 });
@@ -291,7 +291,7 @@ impl Node {
     /// or dead.
     pub async fn get(&self, path: &str) -> Result<HttpResponse, Error> {
         let response = http::get(self.addresses.http, path, HTTP_TIMEOUT).await;
-        response.map_err(|source| self.process_error("ask", source))
+        response.map_err(|source| self.process_error("query", source))
     }
 
     /// Sends SIGKILL and waits for the process to exit.

@@ -11,21 +11,29 @@ use crate::Error;
 /// Maximum number of nodes per base port.
 pub const NODES_MAX: u16 = 50;
 /// Offsets of a node's other ports from its client port.
-const PEER: u16 = 100;
-const HTTP: u16 = 200;
-const ADMIN: u16 = 250;
-const WEB: u16 = 300;
-const XMPP: u16 = 400;
-const XMPPS: u16 = 450;
-const OFFSETS: [u16; 7] = [0, PEER, HTTP, ADMIN, WEB, XMPP, XMPPS];
-/// Spacing of base ports whose clusters have no port in common.
-pub(crate) const BLOCK: u16 = 500;
+const PEER_OFFSET: u16 = 100;
+const HTTP_OFFSET: u16 = 200;
+const ADMIN_OFFSET: u16 = 250;
+const WEB_OFFSET: u16 = 300;
+const XMPP_OFFSET: u16 = 400;
+const XMPPS_OFFSET: u16 = 450;
+const OFFSETS: [u16; 7] = [
+    0,
+    PEER_OFFSET,
+    HTTP_OFFSET,
+    ADMIN_OFFSET,
+    WEB_OFFSET,
+    XMPP_OFFSET,
+    XMPPS_OFFSET,
+];
+/// Distance between base ports that guarantees that two clusters have no port in common.
+pub(crate) const BASE_PORT_STRIDE: u16 = 500;
 
 /// Range of base ports that [`free_base_port`] tries. It lies below 32768, where the kernel's
 /// ephemeral port range starts, so that a test's outgoing connection cannot take the port of a node
 /// that is briefly down.
-const BASE_FIRST: u16 = 20_000;
-const BASE_LAST: u16 = 32_400;
+const FIRST_BASE_PORT: u16 = 20_000;
+const LAST_BASE_PORT: u16 = 32_400;
 
 const RECHECK_DELAY: Duration = Duration::from_millis(50);
 
@@ -52,12 +60,12 @@ impl Addresses {
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
         Self {
             client: with_offset(0),
-            peer: with_offset(PEER),
-            http: with_offset(HTTP),
-            admin: SocketAddr::new(loopback, base + ADMIN + k),
-            web: with_offset(WEB),
-            xmpp: with_offset(XMPP),
-            xmpps: with_offset(XMPPS),
+            peer: with_offset(PEER_OFFSET),
+            http: with_offset(HTTP_OFFSET),
+            admin: SocketAddr::new(loopback, base + ADMIN_OFFSET + k),
+            web: with_offset(WEB_OFFSET),
+            xmpp: with_offset(XMPP_OFFSET),
+            xmpps: with_offset(XMPPS_OFFSET),
         }
     }
 
@@ -89,9 +97,10 @@ impl Addresses {
     }
 }
 
-/// Only `AddrInUse` counts, because an address in another network namespace cannot be bound from
-/// here at all. The check is repeated after a delay: a listener that was just closed stays open in
-/// any child process that another thread is spawning, until that child calls exec.
+/// Returns whether binding `address` fails with `AddrInUse`. Other errors do not count, because an
+/// address in another network namespace cannot be bound from here at all. The check is repeated
+/// after a delay: a listener that was just closed stays open in any child process that another
+/// thread is spawning, until that child calls exec.
 fn is_in_use(address: SocketAddr) -> bool {
     let bind_fails = || {
         let listener = TcpListener::bind(address);
@@ -113,8 +122,8 @@ fn is_in_use(address: SocketAddr) -> bool {
 /// [`Error::NoFreePorts`] if every range is taken.
 pub fn free_base_port(nodes: u16) -> Result<u16, Error> {
     let slot = nodes.clamp(10, NODES_MAX);
-    let bases = (BASE_FIRST..=BASE_LAST)
-        .step_by(usize::from(BLOCK))
+    let bases = (FIRST_BASE_PORT..=LAST_BASE_PORT)
+        .step_by(usize::from(BASE_PORT_STRIDE))
         .flat_map(|block| (0..NODES_MAX / slot).map(move |i| block + i * slot));
     for base in bases {
         // The check briefly binds the ports, so only the process that has reserved them may run it.
@@ -129,8 +138,8 @@ pub fn free_base_port(nodes: u16) -> Result<u16, Error> {
     }
     Err(Error::NoFreePorts {
         nodes,
-        from: BASE_FIRST,
-        to: BASE_LAST,
+        from: FIRST_BASE_PORT,
+        to: LAST_BASE_PORT,
     })
 }
 
@@ -183,8 +192,8 @@ mod tests {
 
     #[test]
     fn error_identifies_port_in_use() -> std::io::Result<()> {
-        let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let peer = taken.local_addr()?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let peer = listener.local_addr()?;
         let free = SocketAddr::new(peer.ip(), 0);
         let addresses = Addresses {
             peer,

@@ -70,13 +70,13 @@ async fn parent() -> TestResult {
 
 fn config(dir: &Path) -> Result<Config, Box<dyn std::error::Error>> {
     let test_binary = std::env::current_exe()?;
-    let fake = format!(
+    let script = format!(
         "[ \"$1 $2\" = \"node --config\" ] || exit 64\n\
          export {FAKE_CONFIG}=\"$3\"\n\
          exec '{}' --exact tests::fake_node --ignored --nocapture",
         test_binary.display()
     );
-    let config = Config::new(write_script(dir, &fake)?, dir.join("data"));
+    let config = Config::new(write_script(dir, &script)?, dir.join("data"));
     Ok(config.base_port(free_base_port(3)?).ready_timeout(TIMEOUT))
 }
 
@@ -139,7 +139,7 @@ async fn cluster_starts_responds_and_stops() -> TestResult {
 async fn killed_node_restarts() -> TestResult {
     let dir = TempDir::new()?;
     let mut cluster = Cluster::start(config(dir.path())?.nodes(2)).await?;
-    let before = cluster.node(1).pid();
+    let old_pid = cluster.node(1).pid();
     assert!(matches!(
         cluster.node_mut(1).start(),
         Err(Error::AlreadyRunning { .. })
@@ -151,7 +151,7 @@ async fn killed_node_restarts() -> TestResult {
     ));
     cluster.start_all()?;
     cluster.wait_ready().await?;
-    assert_ne!(cluster.node(1).pid(), before);
+    assert_ne!(cluster.node(1).pid(), old_pid);
     Ok(())
 }
 
@@ -183,8 +183,8 @@ async fn paused_node_can_be_terminated() -> TestResult {
     Ok(())
 }
 
-/// Waiting for a node's exit must not stop it, so its stdin pipe stays open. An exit is returned
-/// even if another call observed it first.
+/// Waiting for a node's exit must not stop the node, so its stdin pipe must stay open. An exit is
+/// returned even if another call observed it first.
 #[tokio::test]
 async fn next_exit_reports_dead_node_and_keeps_others_running() -> TestResult {
     let dir = TempDir::new()?;

@@ -1,5 +1,4 @@
-//! Prevents linking a RocksDB library that was built for a different version than the one in the
-//! lockfile.
+//! Prevents linking against a RocksDB library whose version differs from the one in the lockfile.
 
 use std::path::PathBuf;
 

@@ -12,12 +12,12 @@ const FILES: &[&str] = &[
     "roost/storage/v1/cluster.proto",
     "roost/storage/v1/command.proto",
     "roost/storage/v1/rows.proto",
-    "roost/storage/v1/service.proto",
+    "roost/storage/v1/service_account.proto",
     "roost/peer/v1/peer.proto",
 ];
 
-/// Files exposed to clients through server reflection. The others define the peer protocol and the
-/// storage format.
+/// Files exposed to clients through server reflection. The remaining files define the peer protocol
+/// and the storage format.
 const CLIENT_FILES: &[&str] = &[
     "roost/v1/messaging.proto",
     "roost/accounts/v1/accounts.proto",
@@ -27,11 +27,17 @@ const CLIENT_FILES: &[&str] = &[
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=roost");
     println!("cargo:rerun-if-changed=../api/roost");
-    let clients = protox::compile(CLIENT_FILES, INCLUDES)?;
-    let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
-    std::fs::write(out.join("client_descriptors.bin"), clients.encode_to_vec())?;
-    let all = protox::compile(FILES, INCLUDES)?;
-    std::fs::write(out.join("descriptors.bin"), all.encode_to_vec())?;
+    let client_descriptors = protox::compile(CLIENT_FILES, INCLUDES)?;
+    let out_dir = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(
+        out_dir.join("client_descriptors.bin"),
+        client_descriptors.encode_to_vec(),
+    )?;
+    let all_descriptors = protox::compile(FILES, INCLUDES)?;
+    std::fs::write(
+        out_dir.join("descriptors.bin"),
+        all_descriptors.encode_to_vec(),
+    )?;
     tonic_prost_build::configure()
         .bytes(".")
         .extern_path(".roost.v1", "::roost_api::v1")
@@ -45,6 +51,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".roost.storage.v1.SendItem.last_removal")
         // Set only for service accounts.
         .boxed(".roost.storage.v1.User.webhook")
-        .compile_fds(all)?;
+        .compile_fds(all_descriptors)?;
     Ok(())
 }

@@ -102,7 +102,7 @@ async function launchWebKit(width, height) {
     run: (fn, ...args) =>
       command('/execute/sync', { script: `return (${fn})(...arguments)`, args }),
     async screenshot() {
-      // The driver responds only after the next repaint.
+      // Start an animation to force repaints, because the driver responds only after the next one.
       await command('/execute/sync', {
         script: 'document.body.animate({ opacity: [0.999, 1] }, 2_000)',
         args: [],

@@ -65,7 +65,7 @@ function press(name) {
 function fill(selector, text) {
   const type = (selector, text) => {
     const field = document.querySelector(selector)
-    // React ignores a value assigned through its own setter.
+    // Call the prototype's setter, because React ignores values assigned directly to the field.
     if (field)
       Object.getOwnPropertyDescriptor(Object.getPrototypeOf(field), 'value').set.call(field, text)
     return field?.dispatchEvent(new Event('input', { bubbles: true }))

@@ -93,7 +93,8 @@ const STEPS = {
   },
 
   async restored(ann, bob) {
-    // A new message is ordered after everything that is resent.
+    // New messages are ordered after all resent ones, so their arrival shows that resending has
+    // finished.
     await Promise.all([ann.send('last'), bob.send('last reply')])
     await Promise.all([bob.waitForText('last'), ann.waitForText('last reply')])
     const early = ['early', 'waits in the backup', 'delivered', 'deleted', 'announced.txt']

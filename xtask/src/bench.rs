@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::workspace::{Workspace, run};
-use crate::{demo, packages};
+use crate::{demo, system_packages};
 
 /// The release profile, so that the measured build is the one that ships.
 const PROFILE: &str = "release";
@@ -50,10 +50,10 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     };
     let missing = tools.iter().filter(|(file, _)| !Path::new(file).exists());
     let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
-    packages::install_without_services(&missing)?;
+    system_packages::install_without_services(&missing)?;
     if options.contains(&"--tls") || options.contains(&"--baselines") {
         // OpenSSL generates the certificate.
-        packages::ensure_openssl()?;
+        system_packages::ensure_openssl()?;
     }
     // Unlike other commands, this builds only these packages, so that shared dependencies do not
     // get test-only features that are not shipped.

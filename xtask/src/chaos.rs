@@ -7,10 +7,10 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::workspace::{FEATURES, Workspace, output, run};
-use crate::{demo, next_level, packages, web};
+use crate::{demo, next_level, system_packages, web};
 
-/// Fault injection tools. Each entry has the candidate paths of a file (some are libraries) and the
-/// Debian package that provides it.
+/// Fault injection tools. Each entry lists the possible paths of a tool's executable or library,
+/// and the Debian package that provides it.
 const TOOLS: &[(&str, &str)] = &[
     ("/usr/sbin/nft", "nftables"),
     ("/usr/sbin/iptables-nft", "iptables"),
@@ -25,7 +25,7 @@ const TOOLS: &[(&str, &str)] = &[
 pub(crate) fn has_network_namespaces() -> bool {
     let mut unshare = Command::new("unshare");
     unshare.args(["--user", "--map-root-user", "--net", "--mount", "true"]);
-    packages::is_root() || output(&mut unshare).is_ok()
+    system_packages::is_root() || output(&mut unshare).is_ok()
 }
 
 /// Builds the binaries and runs the chaos test. `options` are passed to the `chaos` binary. The
@@ -39,7 +39,8 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     run(&mut prepare(workspace, options)?).context("the chaos test failed")
 }
 
-/// Runs the `mixed-versions` scenario with a binary whose formats actually differ.
+/// Runs the `mixed-versions` scenario with a second binary whose formats actually differ from the
+/// current ones.
 ///
 /// # Errors
 ///
@@ -55,7 +56,7 @@ pub(crate) fn upgrade(workspace: &Workspace, options: &[&str]) -> Result<()> {
 
 fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     if !options.contains(&"--list") {
-        packages::install(&missing_packages())?;
+        system_packages::install(&missing_packages())?;
         ensure!(
             has_network_namespaces(),
             "network namespaces require root on this system: run as root"
@@ -67,7 +68,7 @@ fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     let mut chaos = Command::new(binaries.join("chaos"));
     chaos.args(options).env("ROOST_BIN", binaries.join("roost"));
     if !options.contains(&"--list") {
-        chaos.env("PATH", packages::path_with_node(&workspace.target)?);
+        chaos.env("PATH", system_packages::path_with_node(&workspace.target)?);
     }
     // The matrix file is in the checkout.
     chaos.current_dir(&workspace.root);

@@ -12,21 +12,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::packages::{
+use crate::system_packages::{
     ensure_browser, ensure_openssl, ensure_prometheus, ensure_proxies, ensure_python,
     ensure_strace, ensure_xmpp_clients, is_root, path_with_node,
 };
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, format_command, output, run};
 use crate::{
-    chaos, dependencies, docs, fuzz, help, instruction_counts, next_level, packages, rocksdb,
-    tools, web,
+    chaos, dependency_checks, doc_checks, fuzz, help, instruction_counts, next_level, rocksdb,
+    system_packages, tools, web,
 };
 
 /// The package whose tests spawn processes. Its directory has the same name.
 const PROCESS_TESTS: &str = "chaos-tests";
-/// The suite in that package that is too slow for everyday runs.
+/// The suite in [`PROCESS_TESTS`] that is too slow for everyday runs.
 const FULL_TESTS: &str = "full";
-/// The suite in that package that mounts file systems and attaches to other processes.
+/// The suite in [`PROCESS_TESTS`] that mounts file systems and attaches to other processes.
 const ROOT_TESTS: &str = "root";
 
 /// Name prefixes of the node tests that run as separate checks.
@@ -65,14 +65,14 @@ const CHECKS: &[Check] = &[
         description: "Licenses, duplicate versions, unused dependencies and features",
         mode: Some(Mode::Default),
         needs: Needs::Sources,
-        run: |workspace, _| dependencies::audit(workspace).map(passed),
+        run: |workspace, _| dependency_checks::audit(workspace).map(passed),
     },
     Check {
         name: "advisories",
         description: "Security advisories and yanked crates; needs internet access",
         mode: None,
         needs: Needs::Sources,
-        run: |workspace, _| dependencies::advisories(workspace).map(passed),
+        run: |workspace, _| dependency_checks::advisories(workspace).map(passed),
     },
     Check {
         name: "workflow",
@@ -135,7 +135,7 @@ const CHECKS: &[Check] = &[
         description: "Links and commands in the documentation",
         mode: Some(Mode::Default),
         needs: Needs::Build,
-        run: |workspace, _| docs::check(workspace).map(passed),
+        run: |workspace, _| doc_checks::check(workspace).map(passed),
     },
     Check {
         name: "doctests",
@@ -233,7 +233,8 @@ impl Plan {
     ///
     /// # Errors
     ///
-    /// Fails on conflicting options or an unknown argument. The latter lists the valid names.
+    /// Fails on conflicting options or an unknown argument. The error for an unknown check lists
+    /// the valid names.
     pub(crate) fn parse(args: &[&str]) -> Result<Self> {
         let (options, names): (Vec<&str>, Vec<&str>) =
             args.iter().partition(|arg| arg.starts_with('-'));
@@ -246,12 +247,15 @@ impl Plan {
                 options.join(" ")
             ),
         };
-        let valid: Vec<&str> = CHECKS.iter().map(|check| check.name).collect();
-        if let Some(name) = names.iter().find(|name| !valid.contains(name)) {
-            anyhow::bail!("unknown check `{name}`; valid names: {}", valid.join(", "));
+        let valid_names: Vec<&str> = CHECKS.iter().map(|check| check.name).collect();
+        if let Some(name) = names.iter().find(|name| !valid_names.contains(name)) {
+            anyhow::bail!(
+                "unknown check `{name}`; valid names: {}",
+                valid_names.join(", ")
+            );
         }
         let is_selected = |check: &Check| match names.as_slice() {
-            [] => check.mode.is_some_and(|least| least <= mode),
+            [] => check.mode.is_some_and(|min_mode| min_mode <= mode),
             names => names.contains(&check.name),
         };
         let needs_build = CHECKS
@@ -273,12 +277,12 @@ impl Plan {
     ///
     /// Fails if the build prerequisites cannot be installed. A failed check is not an error.
     pub(crate) fn run(&self, workspace: &Workspace) -> Result<bool> {
-        let compiles = self
+        let needs_compiler = self
             .checks
             .iter()
             .any(|check| check.needs != Needs::Sources);
-        if compiles {
-            packages::ensure()?;
+        if needs_compiler {
+            system_packages::ensure()?;
             rocksdb::ensure(workspace)?;
         }
         // A plain `cargo build` before the first xtask run may already have compiled RocksDB.
@@ -296,7 +300,7 @@ impl Plan {
             build_failed |= check.name == BUILD && result.outcome == Outcome::Failed;
             results.push(result);
         }
-        if compiles {
+        if needs_compiler {
             results.push(measure("RocksDB compiled once", || {
                 anyhow::ensure!(
                     rocksdb::completed_builds(&workspace.target).len() <= rocksdb_builds,
@@ -663,7 +667,11 @@ mod tests {
     use super::*;
 
     fn selected(args: &[&str]) -> Result<Vec<&'static str>> {
-        Ok(Plan::parse(args)?.checks.iter().map(|it| it.name).collect())
+        Ok(Plan::parse(args)?
+            .checks
+            .iter()
+            .map(|check| check.name)
+            .collect())
     }
 
     #[test]
@@ -697,7 +705,7 @@ mod tests {
         assert!(
             members(&root)?
                 .iter()
-                .all(|it| it.join("Cargo.toml").exists())
+                .all(|member| member.join("Cargo.toml").exists())
         );
         let suites = other_integration_tests(&root)?;
         assert!(suites.iter().any(|name| name == NODE_TESTS));

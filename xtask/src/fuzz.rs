@@ -1,6 +1,6 @@
 //! `fuzz`: uses libFuzzer to search for inputs that make a decoder panic.
 //!
-//! The targets are in the `fuzz` package, whose test runs some inputs without libFuzzer on every
+//! The targets are in the `fuzz` package, whose tests run some inputs without libFuzzer on every
 //! `cargo xtask test`. This command recompiles the workspace's own packages with coverage
 //! instrumentation (`fuzz/rustc.sh`), but not dependencies or RocksDB.
 

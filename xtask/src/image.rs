@@ -13,7 +13,8 @@ use crate::workspace::{Workspace, output, run};
 /// Build tools with compatible options, each with a subcommand that succeeds only if the tool can
 /// build.
 const TOOLS: [(&str, &str); 3] = [("buildah", "info"), ("podman", "info"), ("docker", "info")];
-/// The `--base` value that selects this machine's own files, and the image created for it.
+/// The `--base` value that selects the host's toolchain, and the name of the base image created for
+/// it.
 const HOST: &str = "host";
 const HOST_IMAGE: &str = "localhost/roost-host";
 /// Host directories that the compiler needs.
@@ -55,10 +56,10 @@ pub(crate) fn build(workspace: &Workspace, options: &[&str]) -> Result<()> {
 }
 
 fn find_build_tool() -> Result<&'static str> {
-    let works =
+    let is_usable =
         |(tool, probe): &&(&'static str, &str)| output(Command::new(tool).arg(probe)).is_ok();
-    let found = TOOLS.iter().find(works);
-    let (tool, _) = found.context("no working buildah, podman or docker found")?;
+    let entry = TOOLS.iter().find(is_usable);
+    let (tool, _) = entry.context("no working buildah, podman or docker found")?;
     Ok(tool)
 }
 

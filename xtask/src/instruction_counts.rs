@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::packages;
+use crate::system_packages;
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, output};
 
 /// Path of the baseline file, relative to the checkout.
@@ -28,8 +28,8 @@ const TOLERANCE: f64 = 5.0;
 /// different code.
 const OTHER_COMPILER_TOLERANCE: f64 = 25.0;
 
-/// Disables periodic allocator work that would make counts nondeterministic: releasing pages, and
-/// collecting its caches after a number of bytes.
+/// Allocator settings that disable periodic work that would make counts nondeterministic: releasing
+/// pages, and garbage-collecting thread caches after a number of allocated bytes.
 const DETERMINISTIC_MALLOC_CONF: &str =
     "dirty_decay_ms:-1,muzzy_decay_ms:-1,tcache_gc_incr_bytes:1099511627776";
 
@@ -81,11 +81,11 @@ pub(crate) fn accept(workspace: &Workspace) -> Result<()> {
         return Ok(());
     };
     let path = workspace.root.join(BASELINE_FILE);
-    let before = fs::read_to_string(&path).unwrap_or_default();
-    let before = parse(&before).map(|(_, baselines)| baselines);
+    let previous = fs::read_to_string(&path).unwrap_or_default();
+    let previous = parse(&previous).map(|(_, baselines)| baselines);
     print!(
         "{}",
-        compare(&before.unwrap_or_default(), &current, TOLERANCE).table
+        compare(&previous.unwrap_or_default(), &current, TOLERANCE).table
     );
     fs::write(path, format_baselines(&compiler_version()?, &current))
         .with_context(|| format!("cannot write {BASELINE_FILE}"))?;
@@ -99,8 +99,8 @@ fn count_all(workspace: &Workspace) -> Result<Option<Counts>> {
         println!("not run: counts, which has baselines only for {BASELINE_ARCH}");
         return Ok(None);
     }
-    let found = output(Command::new("valgrind").arg("--version")).is_ok();
-    packages::install(if found { &[] } else { &["valgrind"] })?;
+    let has_valgrind = output(Command::new("valgrind").arg("--version")).is_ok();
+    system_packages::install(if has_valgrind { &[] } else { &["valgrind"] })?;
     let profiles = profile_dir(workspace);
     fs::create_dir_all(&profiles)?;
     let mut counts = Counts::new();
@@ -243,20 +243,23 @@ fn compare(baselines: &Counts, current: &Counts, tolerance: f64) -> Comparison {
 mod tests {
     use super::*;
 
-    fn counts(all: &[(&str, u64)]) -> Counts {
-        let all = all
+    fn counts(entries: &[(&str, u64)]) -> Counts {
+        let entries = entries
             .iter()
             .map(|(benchmark, count)| ((*benchmark).to_owned(), *count));
-        all.collect()
+        entries.collect()
     }
 
     #[test]
     fn baselines_round_trip() -> Result<()> {
-        let all = counts(&[
+        let baselines = counts(&[
             ("a::instruction_counts::b", 7),
             ("a::instruction_counts::c", 123_456_789_012_345),
         ]);
-        assert_eq!(parse(&format_baselines("rustc 1", &all))?, ("rustc 1", all));
+        assert_eq!(
+            parse(&format_baselines("rustc 1", &baselines))?,
+            ("rustc 1", baselines)
+        );
         assert!(parse("").is_err());
         assert!(parse("rustc 1\n12 a\nb").is_err());
         Ok(())

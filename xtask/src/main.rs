@@ -5,9 +5,9 @@
 //! anything is installed. It writes only to the target directory and `.cargo/rocksdb.toml`, apart
 //! from the RocksDB library and system packages, which it reports as it installs them.
 //!
-//! Modules: [`workspace`] locates the checkout and runs cargo, [`packages`] installs system
-//! packages, [`rocksdb`] compiles the library once per machine, [`dependencies`] audits the
-//! dependencies, [`tools`] installs third-party checkers, [`docs`] checks links and commands in the
+//! Modules: [`workspace`] locates the checkout and runs cargo, [`system_packages`] installs system
+//! packages, [`rocksdb`] compiles the library once per machine, [`dependency_checks`] audits the
+//! dependencies, [`tools`] installs third-party checkers, [`doc_checks`] checks links and commands in the
 //! documentation, [`checks`] implements `test`, [`chaos`] injects faults into a cluster, [`fuzz`]
 //! fuzzes the decoders, [`bench`] runs benchmarks, [`instruction_counts`] counts instructions,
 //! [`web`] builds the web app, and [`demo`] implements `up` and `demo`.
@@ -16,15 +16,15 @@ mod bench;
 mod chaos;
 mod checks;
 mod demo;
-mod dependencies;
-mod docs;
+mod dependency_checks;
+mod doc_checks;
 mod fuzz;
 mod help;
 mod image;
 mod instruction_counts;
 mod next_level;
-mod packages;
 mod rocksdb;
+mod system_packages;
 mod tools;
 mod web;
 mod workspace;
@@ -123,14 +123,14 @@ fn main() -> ExitCode {
 /// Returns the workspace after installing all build prerequisites.
 fn prepare_workspace() -> Result<Workspace> {
     let workspace = Workspace::locate()?;
-    packages::ensure()?;
+    system_packages::ensure()?;
     rocksdb::ensure(&workspace)?;
     Ok(workspace)
 }
 
 fn up(options: &[&str]) -> Result<()> {
     let workspace = prepare_workspace()?;
-    // Built first, because it fails immediately if npm is missing.
+    // Build the web app first, because this step fails immediately if npm is missing.
     web::build(&workspace)?;
     demo::demo(&workspace)?;
     demo::dev(&workspace, options)
@@ -177,7 +177,7 @@ fn web() -> Result<()> {
 
 fn ensure_rocksdb() -> Result<()> {
     let workspace = Workspace::locate()?;
-    packages::ensure()?;
+    system_packages::ensure()?;
     println!("{}", rocksdb::ensure(&workspace)?.display());
     Ok(())
 }

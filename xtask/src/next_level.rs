@@ -37,8 +37,8 @@ pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     git.env("GIT_CEILING_DIRECTORIES", &workspace.target);
     run(git.arg("apply").arg(root.join(PATCH)).current_dir(&copy))?;
 
-    // A different version and binary name let it share compiled dependencies without overwriting
-    // this checkout's build.
+    // A different version and binary name let the copy share compiled dependencies without
+    // overwriting this checkout's build.
     let version = env!("CARGO_PKG_VERSION");
     for file in ["Cargo.toml", "Cargo.lock"].map(|file| copy.join(file)) {
         let text = fs::read_to_string(&file)?;

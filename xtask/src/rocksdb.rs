@@ -21,13 +21,13 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::packages::{compiler, entries};
+use crate::system_packages::{compiler, entries};
 use crate::workspace::{ROCKSDB_VARIABLES, Workspace, output, run};
 
 const PACKAGE: &str = "librocksdb-sys";
 const LIBRARY: &str = "librocksdb.a";
-/// The crate's list of source files to compile, and the one file that its build script replaces
-/// with its own.
+/// The crate's list of source files to compile, and the one listed file that the build script
+/// replaces with a generated version.
 const SOURCES: &str = "rocksdb_lib_sources.txt";
 const GENERATED_SOURCE: &str = "util/build_version.cc";
 /// Number of unity build files: few enough to save time, but enough to keep all CPUs busy with at
@@ -109,13 +109,13 @@ fn ensure_library(
     }
     let scratch = directory.join("build");
     let mut builds = completed_builds(&workspace.target).into_iter();
-    let built = match builds.find(|build| build_matches(build, version, flags)) {
-        Some(built) => built,
+    let build_dir = match builds.find(|build| build_matches(build, version, flags)) {
+        Some(build_dir) => build_dir,
         None => compile(workspace, version, &scratch)?,
     };
     // Rename the library into place only once it is complete.
     let partial = directory.join("partial");
-    fs::copy(built.join("out").join(LIBRARY), &partial)?;
+    fs::copy(build_dir.join("out").join(LIBRARY), &partial)?;
     File::open(&partial)?.sync_all()?;
     fs::rename(partial, library)?;
     if scratch.exists() {
@@ -129,9 +129,9 @@ pub(crate) fn completed_builds(target: &Path) -> Vec<PathBuf> {
     let profiles = entries(target).into_iter();
     let builds = profiles.flat_map(|profile| entries(&profile.join("build")));
     // Cargo writes `output` once the build script has succeeded.
-    let has = |build: &Path, file: &str| build.join(file).exists();
+    let has_file = |build: &Path, file: &str| build.join(file).exists();
     builds
-        .filter(|build| has(build, "output") && has(&build.join("out"), LIBRARY))
+        .filter(|build| has_file(build, "output") && has_file(&build.join("out"), LIBRARY))
         .collect()
 }
 

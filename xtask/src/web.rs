@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::packages::path_with_node;
+use crate::system_packages::path_with_node;
 use crate::workspace::{Workspace, run};
 
 /// Directory of the web app and the TypeScript SDK that it is built on.

@@ -12,8 +12,8 @@ pub(crate) const PROFILE: &str = "fast";
 /// Features for everything that xtask builds. `failpoints` adds faults that deliberately violate
 /// guarantees (node/base/src/failpoints.rs), for the mutation tests. It is always enabled, because
 /// a second feature set would compile the node twice. The faults are inert unless `ROOST_FAILPOINT`
-/// names one. Only the lints compile the node without it, as in a release. `test-util` adds
-/// the fixtures that crates share between their tests.
+/// names one. Only the lints compile the node without it, as in a release. `test-util` adds the
+/// fixtures that crates share between their tests.
 pub(crate) const FEATURES: [&str; 2] = ["--features", "roost/failpoints,roost-cluster/test-util"];
 /// The integration test of `roost-server`, which contains the simulation, the mutation tests and
 /// some instruction count benchmarks.
@@ -53,7 +53,7 @@ impl Workspace {
             .nth(2)
             .context("xtask must run from a target directory")?
             .to_path_buf();
-        // All libraries compiled by xtask are in such a directory.
+        // All libraries compiled by xtask are under a `roost/rocksdb` directory.
         let is_managed = |library: &PathBuf| {
             let directory = library.parent();
             directory.is_some_and(|directory| directory.ends_with("roost/rocksdb"))

@@ -80,7 +80,7 @@ fn account_terms(accounts: &[Users]) -> String {
 /// Returns a script that creates the accounts on the first node while it is still standalone, which
 /// is faster. The other nodes then join and copy them.
 fn join_script() -> String {
-    let others: Vec<String> = (2..=NODES).map(|k| format!("'{}'", node_name(k))).collect();
+    let other_nodes: Vec<String> = (2..=NODES).map(|k| format!("'{}'", node_name(k))).collect();
     format!(
         "First = '{}', {{ok, Accounts}} = file:consult({ACCOUNTS_FILE:?}), Add = fun({{Name, \
          Password}}) -> ok = ejabberd_auth:try_register(Name, <<{:?}>>, Password) end, ok = \
@@ -88,7 +88,7 @@ fn join_script() -> String {
          join, [First]) || Node <- [{}]]",
         node_name(1),
         xmpp::DOMAIN,
-        others.join(", ")
+        other_nodes.join(", ")
     )
 }
 

@@ -56,7 +56,8 @@ impl Erlang {
         ]
     }
 
-    /// Evaluates expressions on a separate node that only queries the others.
+    /// Evaluates expressions on a separate Erlang node that exists only to query the cluster's
+    /// nodes.
     ///
     /// # Errors
     /// Fails if an expression fails, for example on a pattern mismatch.

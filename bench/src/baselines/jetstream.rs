@@ -1,5 +1,5 @@
-//! Three-node NATS JetStream cluster with one file-backed stream. It has three replicas and syncs
-//! before acknowledging.
+//! Three-node NATS JetStream cluster with one file-backed stream. The stream has three replicas and
+//! syncs before acknowledging.
 
 use std::fs;
 use std::path::Path;
@@ -19,13 +19,13 @@ const NODES: u16 = 3;
 /// First 2.x minor version that can sync before acknowledging.
 const MINOR_VERSION_MIN: u32 = 10;
 
-/// Whether the installed version is unable to sync before acknowledging. Such a version is skipped,
-/// because its guarantee is weaker than Roost's.
+/// Whether the installed version is too old to sync before acknowledging. If so, JetStream is
+/// skipped, because its guarantee would be weaker than Roost's.
 pub(super) fn is_too_old() -> bool {
     let output = std::process::Command::new("nats-server")
         .arg("--version")
         .output();
-    // If the version query fails, startup reports the cause.
+    // If the version query fails, the cause is reported later, when the server is started.
     let is_old = output.is_ok_and(|response| {
         let version = String::from_utf8_lossy(&response.stdout).into_owned();
         let minor = version

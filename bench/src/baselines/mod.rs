@@ -18,8 +18,9 @@ use std::time::Duration;
 use anyhow::Result;
 use system::System;
 
-use crate::generators::Fleet;
-use crate::load::{Load, Order, Pace, RecipientChoice, Sends};
+use crate::generator_fleet::Fleet;
+use crate::load::{Load, Pace, RecipientChoice, Sends, WorkerCommand};
+use crate::measurement_window::Window;
 use crate::measurements::Run;
 use crate::plan::{Plan, Scenario};
 use crate::progress;
@@ -27,7 +28,6 @@ use crate::scenarios::files::FileServers;
 use crate::scenarios::{files, idle_sessions, offline_accept, online_delivery, reconnect_storm};
 use crate::target::Target;
 use crate::users::Users;
-use crate::window::Window;
 use crate::wire::Protocol;
 
 /// Warm-up before sync calls are counted, and the duration of the count.
@@ -129,12 +129,12 @@ impl Baseline {
             Scenario::IdleSessions => idle_sessions::measure(&target, plan).await,
             Scenario::ReconnectStorm => reconnect_storm::measure(&target, plan).await,
             Scenario::Files => {
-                let web = FileServers {
+                let file_servers = FileServers {
                     servers: target.servers,
                     pids: target.pids,
                     requires_login: false,
                 };
-                files::measure(&Arc::new(web), plan).await
+                files::measure(&Arc::new(file_servers), plan).await
             }
             _ => self.measure_messages(scenario, &target, plan).await,
         }
@@ -219,7 +219,7 @@ impl Baseline {
         })
     }
 
-    /// RabbitMQ's recipients are queues, not users.
+    /// Returns the recipients for this system. For RabbitMQ, they are queues instead of users.
     fn recipients(self, users: Users) -> Users {
         match self {
             Self::RabbitMq(queues) => Users::new(0, queues),
@@ -239,10 +239,10 @@ impl Baseline {
             messages: None,
         });
         let mut fleet = Fleet::start(target, load, 1).await?;
-        fleet.broadcast(Order::Go).await?;
+        fleet.broadcast(WorkerCommand::Go).await?;
         fleet.run_for(TRACE_WARM_UP, |_, _| ()).await?;
         let trace = strace::Trace::attach(&target.pids).await?;
-        fleet.broadcast(Order::Measure).await?;
+        fleet.broadcast(WorkerCommand::Measure).await?;
         fleet.run_for(TRACE_DURATION, |_, _| ()).await?;
         let messages = fleet.stop().await?.done;
         Ok(trace.stop().await? as f64 / messages.max(1) as f64)

@@ -11,7 +11,8 @@ use super::system::System;
 use crate::wire::Amqp;
 
 const NODES: u16 = 3;
-/// Installed by Debian's package. The wrapper in `PATH` would switch users.
+/// Server script from the Debian package. It is run directly, because the wrapper in `PATH` would
+/// switch users.
 const SERVER_SCRIPT: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
 pub(super) async fn start(directory: &Path, queues: u32) -> Result<System> {
@@ -21,8 +22,8 @@ pub(super) async fn start(directory: &Path, queues: u32) -> Result<System> {
     for k in 1..=NODES {
         spawn(&mut system, &erlang, base, k)?;
         system.servers.push(format!("127.0.0.1:{}", base + k));
-        // The other nodes join the first, so it must be running. The second and third could start
-        // concurrently.
+        // The other nodes join the first node, so it must be running. The second and third nodes
+        // could start concurrently.
         system.wait_listening().await?;
     }
     let nodes = format!(

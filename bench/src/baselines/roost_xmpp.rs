@@ -39,16 +39,16 @@ pub(super) async fn start(directory: &Path, plan: &Plan, accounts: &[Users]) -> 
 /// `ClientKey` (RFC 5802), salted with the name.
 fn account(user: u32) -> (String, Bytes) {
     let (name, password) = (xmpp::name(user), xmpp::password(user));
-    let mut salted = [0; 32];
+    let mut salted_password = [0; 32];
     let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
     pbkdf2::derive(
         algorithm,
         ITERATIONS,
         name.as_bytes(),
         password.as_bytes(),
-        &mut salted,
+        &mut salted_password,
     );
-    let key = hmac::Key::new(hmac::HMAC_SHA256, &salted);
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &salted_password);
     let key = hmac::sign(&key, b"Client Key");
     (name, Bytes::copy_from_slice(key.as_ref()))
 }

@@ -16,8 +16,9 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A running strace process that records sync calls.
 pub(super) struct Trace {
     child: Child,
-    /// Drained continuously, because a full pipe would block strace and the traced processes.
-    lines: JoinHandle<std::io::Result<String>>,
+    /// Task that drains strace's output continuously, because a full pipe would block strace and
+    /// the traced processes.
+    output: JoinHandle<std::io::Result<String>>,
 }
 
 impl Trace {
@@ -40,8 +41,8 @@ impl Trace {
             .context("failed to start strace")?;
         let mut stderr = BufReader::new(child.stderr.take().context("stderr is piped")?);
         let mut line = String::new();
-        let attached = stderr.read_line(&mut line);
-        let bytes = tokio::time::timeout(ATTACH_TIMEOUT, attached)
+        let first_line = stderr.read_line(&mut line);
+        let bytes = tokio::time::timeout(ATTACH_TIMEOUT, first_line)
             .await
             .context("timed out waiting for strace to attach")??;
         anyhow::ensure!(bytes > 0 && line.contains("attached"), "strace: {line}");
@@ -49,7 +50,10 @@ impl Trace {
             let mut text = String::new();
             stderr.read_to_string(&mut text).await.map(|_| text)
         });
-        Ok(Self { child, lines })
+        Ok(Self {
+            child,
+            output: lines,
+        })
     }
 
     /// Stops tracing and returns the number of calls.
@@ -62,7 +66,7 @@ impl Trace {
             .args(["-INT", &pid.to_string()])
             .status()
             .await?;
-        let text = self.lines.await??;
+        let text = self.output.await??;
         self.child.wait().await?;
         Ok(count_calls(&text))
     }

@@ -29,7 +29,7 @@ pub(super) struct System {
 }
 
 impl System {
-    /// Empties the directory, without starting any process.
+    /// Creates a system with an empty directory, without starting any process.
     pub(super) fn new(directory: &Path) -> Result<Self> {
         if directory.exists() {
             fs::remove_dir_all(directory)?;
@@ -73,8 +73,8 @@ impl System {
         for server in &self.servers {
             while let Err(error) = TcpStream::connect(server).await {
                 for child in &mut self.children {
-                    let ended = child.try_wait()?;
-                    ensure!(ended.is_none(), "a process exited: {ended:?}");
+                    let exit_status = child.try_wait()?;
+                    ensure!(exit_status.is_none(), "a process exited: {exit_status:?}");
                 }
                 if Instant::now() > deadline {
                     bail!("no process is listening on {server}: {error}");

@@ -147,10 +147,10 @@ impl Conversation {
 
     /// Removes the next message that is both accepted and delivered, and returns its due time.
     pub(crate) fn pop_delivered(&mut self) -> Option<Instant> {
-        let (up_to, individual) = (self.delivered_up_to, &mut self.delivered);
+        let (up_to, delivered_seqs) = (self.delivered_up_to, &mut self.delivered);
         let completed = self
             .accepted
-            .pop_front_if(|(seq, _)| *seq <= up_to || individual.remove(seq));
+            .pop_front_if(|(seq, _)| *seq <= up_to || delivered_seqs.remove(seq));
         completed.map(|(_, due)| due)
     }
 
@@ -193,8 +193,8 @@ mod tests {
     }
 
     fn push_message(conversation: &mut Conversation) -> Message {
-        let pushed = conversation.push(Uuid::new_v4(), 1, Instant::now());
-        pushed.unwrap_or_else(|| panic!("stalled"))
+        let message = conversation.push(Uuid::new_v4(), 1, Instant::now());
+        message.unwrap_or_else(|| panic!("stalled"))
     }
 
     #[test]
@@ -215,7 +215,7 @@ mod tests {
         assert!(conversation.is_stalled());
         let resent: Vec<_> = conversation
             .resend()
-            .map(|m| (m.producer_id, m.position))
+            .map(|message| (message.producer_id, message.position))
             .collect();
         assert_eq!(
             resent,
@@ -265,7 +265,7 @@ mod tests {
         let accepted = conversation.handle_response(&response_for(&sent[0], None, 1))?;
         assert_eq!(accepted, SendOutcome::Accepted(sent[0].due));
         assert!(conversation.is_stalled());
-        let resent: Vec<_> = conversation.resend().map(|m| m.id).collect();
+        let resent: Vec<_> = conversation.resend().map(|message| message.id).collect();
         assert_eq!(resent, [sent[1].id]);
         Ok(())
     }

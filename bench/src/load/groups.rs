@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use roost_client::{Accounts, Trust};
 
-use super::job::{Groups, OPEN_CONCURRENCY, RecipientChoice, Start, Tasks};
+use super::job::{Groups, OPEN_CONCURRENCY, RecipientChoice, StartFn, Tasks};
 use super::pacer::paces;
 use super::receiver::Receiver;
 use super::recipients::Recipients;
@@ -21,7 +21,7 @@ struct GroupSessions {
     /// The group's address, or `None` to send to each member individually.
     address: Option<String>,
     sender: Session,
-    others: Users,
+    recipients: Users,
     receivers: Vec<Session>,
 }
 
@@ -30,41 +30,41 @@ pub(super) async fn open(
     certificate: Option<PathBuf>,
     groups: Groups,
     recorder: Rc<Recorder>,
-) -> Result<Start> {
+) -> Result<StartFn> {
     let endpoints = endpoints(servers, certificate.as_deref())?;
     let trust = certificate.map_or(Trust::System, Trust::File);
     let accounts = Accounts::new(servers.to_vec())?.trust(trust);
     if groups.is_shared {
         recorder.expect_members(groups.size - 1);
     }
-    let mut opened = Vec::new();
+    let mut open_groups = Vec::new();
     for group_users in groups.members.split(groups.members.count / groups.size) {
-        let others = Users::new(group_users.first + 1, group_users.count - 1);
+        let recipients = Users::new(group_users.first + 1, group_users.count - 1);
         let address = if groups.is_shared {
-            Some(create_group(&accounts, group_users.first, others).await?)
+            Some(create_group(&accounts, group_users.first, recipients).await?)
         } else {
             None
         };
         let mut sessions = stream::iter(group_users.iter())
             .map(|user| Session::open(endpoint(&endpoints, user), user, true))
             .buffered(OPEN_CONCURRENCY);
-        opened.push(GroupSessions {
+        open_groups.push(GroupSessions {
             address,
             sender: sessions.try_next().await?.context("group has no members")?,
-            others,
+            recipients,
             receivers: sessions.try_collect().await?,
         });
     }
     Ok(Box::new(move |tasks: &mut Tasks| {
-        let paces = paces(groups.pace, opened.len());
-        for (group, pace) in opened.into_iter().zip(paces) {
+        let paces = paces(groups.pace, open_groups.len());
+        for (group, pace) in open_groups.into_iter().zip(paces) {
             for session in group.receivers {
                 tasks.spawn_local(Receiver::new(session, Rc::clone(&recorder)).run());
             }
             let sender = Sender::new(
                 group.sender,
                 Rc::clone(&recorder),
-                Recipients::new(group.others, RecipientChoice::RoundRobin, 0, 1),
+                Recipients::new(group.recipients, RecipientChoice::RoundRobin, 0, 1),
                 groups.body_bytes,
                 CompleteOn::Delivered,
                 None,
@@ -78,9 +78,9 @@ pub(super) async fn open(
     }))
 }
 
-async fn create_group(accounts: &Accounts, owner: u32, others: Users) -> Result<String> {
+async fn create_group(accounts: &Accounts, owner: u32, recipients: Users) -> Result<String> {
     let owner = accounts.login(&users::credentials(owner))?;
-    let others = others.iter().map(users::name).collect();
-    let group = owner.create_group("bench", others).await;
+    let recipients = recipients.iter().map(users::name).collect();
+    let group = owner.create_group("bench", recipients).await;
     Ok(group.context("failed to create a group")?.group)
 }

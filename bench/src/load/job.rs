@@ -39,8 +39,8 @@ pub(crate) enum Load {
     /// All users connect simultaneously, and each receives and acknowledges the given number of
     /// queued messages.
     Storm(Users, u64),
-    /// Reliable pairs, whose sessions may break, with the total message count across all senders.
-    /// Every message is tracked. Roost only.
+    /// Like `Pairs`, but sessions may break and every message is tracked. The number is the total
+    /// message count across all senders. Roost only.
     ReliablePairs(Pairs, u64),
     /// Messages to groups whose members are all online. Roost only.
     Groups(Groups),
@@ -52,7 +52,7 @@ pub(crate) struct Sends {
     pub(crate) recipients: Users,
     pub(crate) choice: RecipientChoice,
     pub(crate) body_bytes: usize,
-    /// Baselines only support a window.
+    /// Baselines support only `Pace::Window`.
     pub(crate) pace: Pace,
     /// Total message count across all senders, or `None` to run indefinitely.
     pub(crate) messages: Option<u64>,
@@ -97,10 +97,10 @@ pub(crate) enum Pace {
     PerSecond(f64),
 }
 
-/// The tasks of a load, which finishes when all of them have exited.
+/// The tasks of a load. The load is finished when all of them have exited.
 pub(super) type Tasks = JoinSet<Result<()>>;
 /// Starts the tasks of a load whose sessions are open.
-pub(super) type Start = Box<dyn FnOnce(&mut Tasks)>;
+pub(super) type StartFn = Box<dyn FnOnce(&mut Tasks)>;
 
 impl Job {
     /// Splits the job across at most `parts` processes.
@@ -132,14 +132,14 @@ impl Load {
             Self::Pairs(pairs) => {
                 let senders = pairs.senders.split(parts);
                 let pace = pairs.pace.share(senders.len() as u64);
-                let both = senders.into_iter().zip(pairs.receivers.split(parts));
+                let user_pairs = senders.into_iter().zip(pairs.receivers.split(parts));
                 let part = |(senders, receivers)| Pairs {
                     senders,
                     receivers,
                     pace,
                     ..pairs
                 };
-                both.map(part).map(Self::Pairs).collect()
+                user_pairs.map(part).map(Self::Pairs).collect()
             }
             Self::Idle(users) => users.split(parts).into_iter().map(Self::Idle).collect(),
             Self::Storm(users, messages) => {
@@ -155,7 +155,7 @@ impl Load {
 impl Sends {
     /// Returns the message count for the `n`th of `senders` senders.
     pub(super) fn share(&self, n: u64, senders: u64) -> Option<u64> {
-        let share = |all| all / senders + u64::from(n < all % senders);
+        let share = |total| total / senders + u64::from(n < total % senders);
         self.messages.map(share)
     }
 }

@@ -1,35 +1,35 @@
-//! A generator process: its load, the orders it receives from the coordinator, and the events it
+//! A generator process: its load, the commands it receives from the coordinator, and the events it
 //! sends back.
 //!
 //! A generator is this same binary, started as `bench worker`. It reads its [`Job`] from standard
-//! input as one line of JSON, opens its sessions, and then executes the [`Order`]s on subsequent
-//! lines. It writes one [`Event`] per line. It is single-threaded, because it shares the CPUs with
-//! the servers under test.
+//! input as one line of JSON, opens its sessions, and then executes one [`WorkerCommand`] per
+//! subsequent line. It writes one [`Event`] per line. It is single-threaded, because it shares the
+//! CPUs with the servers under test.
 
 mod baselines;
 mod bodies;
 mod conversation;
+mod fan_out_latency;
 mod groups;
 mod idle;
 mod job;
-mod last_member;
+mod offline_sends;
+mod online_pairs;
 mod pacer;
-mod pairs;
 mod receiver;
 mod recipients;
+mod reconnect_storm;
 mod recorder;
 mod reliable_pairs;
 mod sender;
-mod sends;
 mod session;
-mod storm;
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 pub(crate) use job::{Groups, Job, Load, Pace, Pairs, RecipientChoice, Sends};
-use job::{Start, Tasks};
+use job::{StartFn, Tasks};
 pub(crate) use recorder::Outcome;
 use recorder::Recorder;
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Commands that the coordinator sends after the job.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) enum Order {
+pub(crate) enum WorkerCommand {
     /// Start the load.
     Go,
     /// End the warm-up and reset the counters.
@@ -59,14 +59,14 @@ pub(crate) enum Event {
     Progress(u64),
     /// A job with a fixed number of messages has finished.
     Finished,
-    /// The response to [`Order::Stop`].
+    /// The response to [`WorkerCommand::Stop`].
     Outcome(Box<Outcome>),
     /// The job failed for the given reason.
     Failed(String),
 }
 
 /// Runs the job read from standard input. A broken session or an invalid server response is
-/// reported on standard output, because this process cannot exit while it is waiting for orders.
+/// reported on standard output, because this process cannot exit while it is waiting for commands.
 ///
 /// # Errors
 /// Fails if the report cannot be written.
@@ -78,8 +78,8 @@ pub(crate) async fn worker() -> Result<()> {
 }
 
 async fn run_job() -> Result<()> {
-    let mut orders = BufReader::new(tokio::io::stdin()).lines();
-    let job = next_line(&mut orders).await?.context("no job received")?;
+    let mut commands = BufReader::new(tokio::io::stdin()).lines();
+    let job = next_line(&mut commands).await?.context("no job received")?;
     let recorder = Rc::new(Recorder::new());
     let mut start = Some(open(job, Rc::clone(&recorder)).await?);
     emit(&Event::Ready)?;
@@ -87,10 +87,10 @@ async fn run_job() -> Result<()> {
     let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
     loop {
         tokio::select! {
-            order = next_line(&mut orders) => match order? {
-                Some(Order::Go) => start.take().context("received the go order twice")?(&mut tasks),
-                Some(Order::Measure) => recorder.clear(),
-                Some(Order::Stop) => return emit(&Event::Outcome(Box::new(recorder.outcome()))),
+            command = next_line(&mut commands) => match command? {
+                Some(WorkerCommand::Go) => start.take().context("received the go order twice")?(&mut tasks),
+                Some(WorkerCommand::Measure) => recorder.clear(),
+                Some(WorkerCommand::Stop) => return emit(&Event::Outcome(Box::new(recorder.outcome()))),
                 // The coordinator has exited, so the results are not needed.
                 None => bail!("the coordinator exited"),
             },
@@ -106,7 +106,7 @@ async fn run_job() -> Result<()> {
 }
 
 /// Opens the job's sessions.
-async fn open(job: Job, recorder: Rc<Recorder>) -> Result<Start> {
+async fn open(job: Job, recorder: Rc<Recorder>) -> Result<StartFn> {
     let Job {
         baseline_protocol,
         servers,
@@ -118,14 +118,18 @@ async fn open(job: Job, recorder: Rc<Recorder>) -> Result<Start> {
     }
     let endpoints = session::endpoints(&servers, certificate.as_deref())?;
     match load {
-        Load::Sends(sends) => sends::open(&endpoints, sends, |sender| sender, recorder).await,
+        Load::Sends(sends) => {
+            offline_sends::open(&endpoints, sends, |sender| sender, recorder).await
+        }
         Load::Flood(sends) => {
             let flooder = sends.senders.first;
-            sends::open(&endpoints, sends, |_| flooder, recorder).await
+            offline_sends::open(&endpoints, sends, |_| flooder, recorder).await
         }
-        Load::Pairs(pairs) => pairs::open(&endpoints, pairs, recorder).await,
+        Load::Pairs(pairs) => online_pairs::open(&endpoints, pairs, recorder).await,
         Load::Idle(users) => idle::open(&endpoints, users).await,
-        Load::Storm(users, messages) => Ok(storm::open(endpoints, users, messages, recorder)),
+        Load::Storm(users, messages) => {
+            Ok(reconnect_storm::open(endpoints, users, messages, recorder))
+        }
         Load::ReliablePairs(pairs, messages) => {
             reliable_pairs::open(&servers, certificate, pairs, messages, recorder).await
         }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 use super::bodies::Bodies;
-use super::last_member::LastMemberTracker;
+use super::fan_out_latency::LastMemberTracker;
 use crate::latency::Latencies;
 
 /// Counters since the measurement began, shared by all tasks of the single-threaded process.
@@ -20,7 +20,7 @@ pub(super) struct Recorder {
 /// Results of one process, or of several combined.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
-    /// Messages that completed the job's full path.
+    /// Number of messages that completed all stages that the job measures.
     pub(crate) done: u64,
     /// Rejections, including those that were retried, plus sessions redirected to another server.
     pub(crate) rejected: u64,
@@ -80,7 +80,7 @@ impl Recorder {
         self.outcome.take()
     }
 
-    /// Records messages that completed the full path.
+    /// Records messages that completed all stages that the job measures.
     pub(super) fn record_completed(&self, messages: u64) {
         self.outcome.borrow_mut().done += messages;
     }
@@ -121,9 +121,9 @@ impl Recorder {
     }
 
     /// Records a finished reliable pair's highest delivery latency and number of lost messages.
-    pub(super) fn record_pair_result(&self, worst: Duration, lost: u64) {
+    pub(super) fn record_pair_result(&self, max_latency: Duration, lost: u64) {
         let mut outcome = self.outcome.borrow_mut();
-        outcome.worst.record(worst);
+        outcome.worst.record(max_latency);
         outcome.lost += lost;
     }
 }

@@ -13,7 +13,7 @@ use roost_client::{
 };
 use tokio::sync::mpsc;
 
-use super::job::{Pairs, Start, Tasks};
+use super::job::{Pairs, StartFn, Tasks};
 use super::pacer::{SenderPace, paces};
 use super::recorder::Recorder;
 use crate::users;
@@ -27,7 +27,7 @@ pub(super) async fn open(
     pairs: Pairs,
     messages: u64,
     recorder: Rc<Recorder>,
-) -> Result<Start> {
+) -> Result<StartFn> {
     let trust = certificate.map_or(Trust::System, Trust::File);
     let options = |user| Options {
         trust: trust.clone(),
@@ -35,9 +35,13 @@ pub(super) async fn open(
     };
     let mut clients = Vec::new();
     for (sender, receiver) in pairs.senders.iter().zip(pairs.receivers.iter()) {
-        let attached = options(receiver).attach(AttachOptions::default());
+        let receiver_options = options(receiver).attach(AttachOptions::default());
         let sender = Client::connect(options(sender))?;
-        clients.push((sender, Client::connect(attached)?, users::name(receiver)));
+        clients.push((
+            sender,
+            Client::connect(receiver_options)?,
+            users::name(receiver),
+        ));
     }
     for (sender, receiver, _) in &clients {
         sender.ready().await?;
@@ -80,8 +84,8 @@ struct Pair {
 #[derive(Clone, Default)]
 struct Message {
     due: Option<Instant>,
-    accepted: bool,
-    seen: bool,
+    is_accepted: bool,
+    is_received: bool,
 }
 
 impl Pair {
@@ -89,7 +93,7 @@ impl Pair {
         let SenderPace::Due(mut due_rx) = pace else {
             anyhow::bail!("reliable pairs only support open loop");
         };
-        let mut worst = Duration::ZERO;
+        let mut max_latency = Duration::ZERO;
         let mut last_progress = Instant::now();
         let (mut sent, mut outstanding) = (0, self.messages.len());
         while outstanding > 0 && last_progress.elapsed() < LOSS_TIMEOUT {
@@ -101,25 +105,26 @@ impl Pair {
                 Some((n, response)) = self.responses.next() => {
                     let message = &mut self.messages[n];
                     ensure!(response?.is_accepted(), "a message was rejected permanently");
-                    message.accepted = true;
+                    message.is_accepted = true;
                     self.recorder.record_accepted(message.due.context("the message was sent")?);
-                    outstanding -= usize::from(message.seen);
+                    outstanding -= usize::from(message.is_received);
                 }
                 Some(incoming) = self.entries.next() => {
                     if let Some(n) = self.handle_incoming(incoming)? {
                         let message = &mut self.messages[n];
                         let due = message.due.context("the message was sent")?;
-                        worst = worst.max(due.elapsed());
-                        outstanding -= usize::from(message.accepted);
+                        max_latency = max_latency.max(due.elapsed());
+                        outstanding -= usize::from(message.is_accepted);
                     }
                 }
                 () = tokio::time::sleep(LOSS_TIMEOUT) => break,
             }
             last_progress = Instant::now();
         }
-        let accepted = self.messages.iter().filter(|message| message.accepted);
-        let lost = accepted.filter(|message| !message.seen).count();
-        self.recorder.record_pair_result(worst, lost as u64);
+        let accepted = self.messages.iter().filter(|message| message.is_accepted);
+        let lost_count = accepted.filter(|message| !message.is_received).count();
+        self.recorder
+            .record_pair_result(max_latency, lost_count as u64);
         Ok(())
     }
 
@@ -156,7 +161,7 @@ impl Pair {
             .messages
             .get_mut(n)
             .context("received a message that was never sent")?;
-        if std::mem::replace(&mut message.seen, true) {
+        if std::mem::replace(&mut message.is_received, true) {
             self.recorder.record_duplicate();
             return Ok(None);
         }

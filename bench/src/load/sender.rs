@@ -41,14 +41,14 @@ pub(super) struct Sender {
     session: Session,
     recorder: Rc<Recorder>,
     recipients: Recipients,
-    /// If set, all messages go to this group instead.
+    /// If set, all messages go to this group instead of to `recipients`.
     group: Option<String>,
     body_bytes: usize,
     complete_on: CompleteOn,
     /// Messages left to send, or `None` to send indefinitely.
     remaining: Option<u64>,
     conversations: BTreeMap<u32, Conversation>,
-    stalled: Vec<u32>,
+    stalled_recipients: Vec<u32>,
     /// Time at which stalled conversations resume.
     resume_at: Instant,
     in_flight: usize,
@@ -72,7 +72,7 @@ impl Sender {
             complete_on,
             remaining,
             conversations: BTreeMap::new(),
-            stalled: Vec::new(),
+            stalled_recipients: Vec::new(),
             resume_at: Instant::now(),
             in_flight: 0,
         }
@@ -105,7 +105,7 @@ impl Sender {
             tokio::select! {
                 frame = self.session.next() => self.on_frame(frame?)?,
                 next = next_due(&mut due), if self.in_flight < window => self.send(next?),
-                () = tokio::time::sleep_until(self.resume_at.into()), if !self.stalled.is_empty() => self.resend()?,
+                () = tokio::time::sleep_until(self.resume_at.into()), if !self.stalled_recipients.is_empty() => self.resend()?,
             }
         }
     }
@@ -150,7 +150,7 @@ impl Sender {
     }
 
     fn resend(&mut self) -> Result<()> {
-        for to in std::mem::take(&mut self.stalled) {
+        for to in std::mem::take(&mut self.stalled_recipients) {
             let conversation = self
                 .conversations
                 .get_mut(&to)
@@ -195,10 +195,10 @@ impl Sender {
         }
         let conversation = self.conversations.get(&to);
         if conversation.is_some_and(Conversation::is_stalled) {
-            if self.stalled.is_empty() {
+            if self.stalled_recipients.is_empty() {
                 self.resume_at = Instant::now() + RETRY_DELAY;
             }
-            self.stalled.push(to);
+            self.stalled_recipients.push(to);
         }
         Ok(())
     }
@@ -220,12 +220,12 @@ impl Sender {
             }
             self.complete_delivered(from)?;
         }
-        let newest = receipts
+        let latest_revision = receipts
             .receipts
             .iter()
             .map(|receipt| receipt.revision)
             .max();
-        if let Some(revision) = newest {
+        if let Some(revision) = latest_revision {
             self.session.send(Out::ReceiptAck(ReceiptAck { revision }));
         }
         Ok(())

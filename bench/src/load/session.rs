@@ -16,7 +16,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 use crate::users;
 
-/// A frame may hold a full window of bodies.
+/// Maximum frame size. A frame may hold a full window of bodies.
 const FRAME_BYTES_MAX: usize = 64 << 20;
 /// Timeout for connecting and the handshake. It is long because many sessions may open
 /// concurrently.
@@ -53,7 +53,7 @@ pub(super) fn endpoint(servers: &[Endpoint], n: u32) -> &Endpoint {
 
 /// A session that has completed the handshake.
 pub(crate) struct Session {
-    /// Unbounded here: each sender and receiver limits what it has in flight.
+    /// Unbounded, because each sender and receiver limits its own in-flight messages.
     outbound: mpsc::UnboundedSender<ClientFrame>,
     inbound: Streaming<ServerFrame>,
     /// The device's previously acknowledged cursor.
@@ -81,8 +81,8 @@ impl Session {
     /// Fails if the server does not accept the session.
     pub(crate) async fn open(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
         let opening = tokio::time::timeout(OPEN_TIMEOUT, Self::handshake(server, user, attach));
-        let opened = opening.await.context("timed out waiting for the server");
-        opened
+        let result = opening.await.context("timed out waiting for the server");
+        result
             .flatten()
             .with_context(|| format!("failed to open a session on {}", server.uri()))
     }

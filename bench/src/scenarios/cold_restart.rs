@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::generators::Fleet;
+use crate::generator_fleet::Fleet;
 use crate::load::{Load, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;
 use crate::plan::Plan;
@@ -27,11 +27,11 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     roost.add_users(SENDERS).await?;
     roost.add_users(RECIPIENTS).await?;
     let mut run = Run::default();
-    let mut filled = 0;
+    let mut filled_bytes = 0;
     for size in plan.recover_gib() {
-        fill(&roost, (size * GIB).saturating_sub(filled)).await?;
-        filled = size * GIB;
-        let stored_gib = roost.disk_bytes()? as f64 / roost.replicas() / GIB as f64;
+        fill(&roost, (size * GIB).saturating_sub(filled_bytes)).await?;
+        filled_bytes = size * GIB;
+        let stored_gib = roost.disk_bytes()? as f64 / roost.replication_factor() / GIB as f64;
         roost.cluster.kill_all().await?;
         let start = Instant::now();
         roost.cluster.start_all()?;

@@ -3,12 +3,14 @@
 use anyhow::Result;
 
 use crate::load::{Load, Outcome};
+use crate::measurement_window::Window;
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::procfs::mib;
 use crate::roost::Roost;
-use crate::window::Window;
 
+/// Measures a load on Roost, and adds Roost-specific metrics to the results.
+///
 /// # Errors
 /// Fails if a generator or node fails, or no message completed.
 pub(super) async fn measure(
@@ -19,15 +21,15 @@ pub(super) async fn measure(
 ) -> Result<(Run, Outcome)> {
     let target = roost.target();
     let window = Window::open(scenario, &target, load, plan).await?;
-    let (disk_before, syncs_before) = (roost.disk_bytes()?, roost.syncs().await?);
+    let (disk_before, syncs_before) = (roost.disk_bytes()?, roost.sync_count().await?);
     let result = window.measure().await?;
-    let syncs = roost.syncs().await? - syncs_before;
+    let syncs = roost.sync_count().await? - syncs_before;
     let disk = roost.disk_bytes()?.saturating_sub(disk_before);
 
     let (mut run, outcome) = (result.run, result.outcome);
-    let (messages, replicas) = (outcome.done as f64, roost.replicas());
-    let rejected = outcome.rejected as f64;
-    run.add("rejected and retried", "per message", rejected / messages);
+    let (messages, replicas) = (outcome.done as f64, roost.replication_factor());
+    let rejections = outcome.rejected as f64;
+    run.add("rejected and retried", "per message", rejections / messages);
     run.add("fsyncs, all nodes", "per message", syncs / messages);
     run.add(
         "written to disk per replica",

@@ -1,12 +1,12 @@
-//! The failover scenario: one of three nodes, with a third of the sessions and leaders, is
-//! killed (SIGKILL) under load.
+//! The failover scenario: one of three nodes, with a third of the sessions and leaders, is killed
+//! (SIGKILL) under load.
 
 use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::generators::Fleet;
-use crate::load::{Load, Order, Pace, Pairs};
+use crate::generator_fleet::Fleet;
+use crate::load::{Load, Pace, Pairs, WorkerCommand};
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::progress;
@@ -36,7 +36,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let messages = MESSAGES_PER_SECOND * (BEFORE_KILL + AFTER_KILL).as_secs_f64();
     let load = Load::ReliablePairs(pairs, messages as u64);
     let mut fleet = Fleet::start(&roost.target(), load, 1).await?;
-    fleet.broadcast(Order::Go).await?;
+    fleet.broadcast(WorkerCommand::Go).await?;
     let log_progress = |time: Duration, done: u64| {
         progress::log(
             "failover",

@@ -1,30 +1,30 @@
-//! The fairness scenario: messages between online users, first on a quiet cluster, and then
-//! while another user floods it from many connections as fast as the nodes can read.
+//! The fairness scenario: messages between online users, first on a quiet cluster, and then while
+//! another user floods it from many connections as fast as the nodes can read.
 //!
 //! The nodes use the default per-user limits. Both measurements of a run use the same cluster, so
 //! their ratio is largely machine-independent.
 
 use anyhow::Result;
 
-use crate::generators::Fleet;
+use crate::generator_fleet::Fleet;
 use crate::latency::Latencies;
-use crate::load::{Load, Order, Outcome, Pace, Pairs, RecipientChoice, Sends};
+use crate::load::{Load, Outcome, Pace, Pairs, RecipientChoice, Sends, WorkerCommand};
+use crate::measurement_window::Window;
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
 use crate::users::{FIRST_SENDER, Users};
-use crate::window::Window;
 
 const PAIRS: u32 = 50;
-/// Well below saturation, where users notice any added latency.
+/// Message rate. It is well below saturation, because that is when users notice any added latency.
 const MESSAGES_PER_SECOND: f64 = 200.0;
 const BODY_BYTES: usize = 256;
 /// Users for both measurements.
 pub(super) const SENDERS: Users = Users::new(FIRST_SENDER, 2 * PAIRS);
 pub(super) const RECEIVERS: Users = Users::new(0, 2 * PAIRS);
 
-/// One per connection. All connections log in as the first user.
+/// One sender number per flood connection. All connections log in as the first of these users.
 const FLOODERS: Users = Users::new(SENDERS.first + SENDERS.count, 30);
 const FLOOD_RECIPIENTS: Users = Users::new(RECEIVERS.count, 1_000);
 /// Messages in flight per flood connection, just under the server's limit.
@@ -36,16 +36,19 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     for users in [SENDERS, RECEIVERS, flooder, FLOOD_RECIPIENTS] {
         roost.add_users(users).await?;
     }
-    let quiet = measure(&roost, 0, plan).await?;
+    let quiet_outcome = measure(&roost, 0, plan).await?;
     progress::log("fairness", "starting the flood");
     let mut flood = Fleet::start(&roost.target(), flood(), 1).await?;
-    flood.broadcast(Order::Go).await?;
-    let flooded = measure(&roost, 1, plan).await?;
+    flood.broadcast(WorkerCommand::Go).await?;
+    let flooded_outcome = measure(&roost, 1, plan).await?;
     let flood = flood.stop().await?;
     roost.stop().await?;
 
     let p99_ms = |latencies: &Latencies| latencies.quantile_ms(0.99);
-    let (quiet_ms, flooded_ms) = (p99_ms(&quiet.delivered), p99_ms(&flooded.delivered));
+    let (quiet_ms, flooded_ms) = (
+        p99_ms(&quiet_outcome.delivered),
+        p99_ms(&flooded_outcome.delivered),
+    );
     let mut run = Run::default();
     run.add("delivered p99", "ms", quiet_ms);
     run.add("delivered p99 during a flood", "ms", flooded_ms);

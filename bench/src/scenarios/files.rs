@@ -1,6 +1,6 @@
-//! The files scenario: the cost of uploads and downloads compared with nginx, which stores one
-//! copy and does not sync it; the memory used by slow uploads; and the effect of fast uploads on
-//! other users' messages.
+//! The files scenario: the cost of uploads and downloads compared with nginx, which stores one copy
+//! and does not sync it; the memory used by slow uploads; and the effect of fast uploads on other
+//! users' messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,7 +34,7 @@ pub(crate) struct FileServers {
     /// Server addresses as `host:port`.
     pub(crate) servers: Vec<String>,
     pub(crate) pids: Vec<u32>,
-    /// Whether clients log in. nginx clients do not, and can write to any path.
+    /// Whether clients must log in. With nginx they do not, and they can write to any path.
     pub(crate) requires_login: bool,
 }
 
@@ -47,53 +47,57 @@ async fn start(plan: &Plan, toml: &str) -> Result<(Roost, Arc<FileServers>)> {
     roost.add_users(TRANSFER_USERS).await?;
     let address = |url: String| url.trim_start_matches("http://").to_owned();
     let nodes = roost.cluster.nodes().iter();
-    let web = FileServers {
+    let file_servers = FileServers {
         servers: nodes.map(|node| address(node.web_url())).collect(),
         pids: roost.target().pids,
         requires_login: true,
     };
-    Ok((roost, Arc::new(web)))
+    Ok((roost, Arc::new(file_servers)))
 }
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
-    let (roost, web) = start(plan, UNLIMITED).await?;
-    let mut run = measure(&web, plan).await?;
+    let (roost, file_servers) = start(plan, UNLIMITED).await?;
+    let mut run = measure(&file_servers, plan).await?;
     roost.stop().await?;
 
-    let (roost, web) = start(plan, "").await?;
+    let (roost, file_servers) = start(plan, "").await?;
     progress::log("files", "slow uploads");
-    let before = procfs::usage(&web.pids)?.memory_bytes;
-    let mut slow = JoinSet::new();
+    let before = procfs::usage(&file_servers.pids)?.memory_bytes;
+    let mut slow_uploads = JoinSet::new();
     for number in 0..SLOW_UPLOADS {
-        slow.spawn(Arc::clone(&web).upload_slowly(number));
+        slow_uploads.spawn(Arc::clone(&file_servers).upload_slowly(number));
     }
-    sleep(plan.measure_duration()).await;
-    if let Some(result) = slow.try_join_next() {
+    sleep(plan.measurement_duration()).await;
+    if let Some(result) = slow_uploads.try_join_next() {
         result??;
         bail!("a slow upload finished unexpectedly");
     }
-    let growth = procfs::usage(&web.pids)?
+    let growth = procfs::usage(&file_servers.pids)?
         .memory_bytes
         .saturating_sub(before);
-    slow.shutdown().await;
+    slow_uploads.shutdown().await;
     let kib = growth as f64 / 1024.0 / SLOW_UPLOADS as f64;
     run.add("memory per slow upload, all nodes", "KiB", kib);
     roost.stop().await?;
 
     // Use a new cluster, because data from the slow uploads is still being written back to disk.
-    let (roost, web) = start(plan, "").await?;
+    let (roost, file_servers) = start(plan, "").await?;
     for users in [fairness::SENDERS, fairness::RECEIVERS] {
         roost.add_users(users).await?;
     }
 
-    let quiet = fairness::measure(&roost, 0, plan).await?;
+    let quiet_outcome = fairness::measure(&roost, 0, plan).await?;
     progress::log("files", "starting the uploads");
-    let (transfers, start) = (Transfers::start(&web, Kind::Upload), Instant::now());
-    let loaded = fairness::measure(&roost, 1, plan).await?;
+    let (transfers, start) = (
+        Transfers::start(&file_servers, Kind::Upload),
+        Instant::now(),
+    );
+    let loaded_outcome = fairness::measure(&roost, 1, plan).await?;
     let rate = transfers.bytes() as f64 / 1e6 / start.elapsed().as_secs_f64();
     transfers.stop().await?;
     roost.stop().await?;
-    let [quiet_ms, loaded_ms] = [quiet, loaded].map(|outcome| outcome.delivered.quantile_ms(0.99));
+    let [quiet_ms, loaded_ms] =
+        [quiet_outcome, loaded_outcome].map(|outcome| outcome.delivered.quantile_ms(0.99));
     run.add("others' delivered p99", "ms", quiet_ms);
     run.add("others' delivered p99 during uploads", "ms", loaded_ms);
     run.add("rate of concurrent uploads", "MB/s", rate);
@@ -101,16 +105,16 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 }
 
 /// Measures the cost of uploads and downloads.
-pub(crate) async fn measure(web: &Arc<FileServers>, plan: &Plan) -> Result<Run> {
+pub(crate) async fn measure(file_servers: &Arc<FileServers>, plan: &Plan) -> Result<Run> {
     let mut run = Run::default();
     for (kind, name) in [(Kind::Upload, "upload"), (Kind::Download, "download")] {
         progress::log("files", name);
-        let transfers = Transfers::start(web, kind);
+        let transfers = Transfers::start(file_servers, kind);
         sleep(plan.warm_up()).await;
-        let before = (procfs::usage(&web.pids)?.cpu, transfers.bytes());
+        let before = (procfs::usage(&file_servers.pids)?.cpu, transfers.bytes());
         let start = Instant::now();
-        sleep(plan.measure_duration()).await;
-        let after = (procfs::usage(&web.pids)?.cpu, transfers.bytes());
+        sleep(plan.measurement_duration()).await;
+        let after = (procfs::usage(&file_servers.pids)?.cpu, transfers.bytes());
         let elapsed = start.elapsed();
         transfers.stop().await?;
         let megabytes = (after.1 - before.1) as f64 / 1e6;
@@ -142,10 +146,10 @@ struct Transfers {
 }
 
 impl Transfers {
-    fn start(web: &Arc<FileServers>, kind: Kind) -> Self {
+    fn start(file_servers: &Arc<FileServers>, kind: Kind) -> Self {
         let (mut tasks, bytes) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
         for user in TRANSFER_USERS.iter() {
-            tasks.spawn(Arc::clone(web).transfer(kind, user, Arc::clone(&bytes)));
+            tasks.spawn(Arc::clone(file_servers).transfer(kind, user, Arc::clone(&bytes)));
         }
         Self { tasks, bytes }
     }
@@ -216,9 +220,9 @@ impl FileServers {
     }
 
     async fn create_upload(&self, http: &mut Http, user: u32) -> Result<String> {
-        let begin = self.request_head("POST", "/media", user);
-        let begin = format!("{begin}\r\nUpload-Length: {FILE_BYTES}");
-        Ok(http.request(&begin, &[]).await?.location)
+        let head = self.request_head("POST", "/media", user);
+        let head = format!("{head}\r\nUpload-Length: {FILE_BYTES}");
+        Ok(http.request(&head, &[]).await?.location)
     }
 
     fn append_head(&self, path: &str, user: u32) -> String {

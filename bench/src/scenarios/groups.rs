@@ -5,14 +5,14 @@
 use anyhow::{Context as _, Result};
 
 use super::fairness;
-use crate::generators::Fleet;
-use crate::load::{Groups, Load, Order, Outcome, Pace};
+use crate::generator_fleet::Fleet;
+use crate::load::{Groups, Load, Outcome, Pace, WorkerCommand};
+use crate::measurement_window::Window;
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
 use crate::users::Users;
-use crate::window::Window;
 
 /// Total group members per measurement. Each measurement uses new users, so that their queues start
 /// empty.
@@ -31,24 +31,24 @@ const FIRST_USER: u32 = 10_000;
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
-    let mut measured = 0;
+    let mut measurement_count = 0;
     let mut next_members = || {
-        measured += 1;
-        Users::new(FIRST_USER + measured * MEMBERS, MEMBERS)
+        measurement_count += 1;
+        Users::new(FIRST_USER + measurement_count * MEMBERS, MEMBERS)
     };
     let mut run = Run::default();
 
-    let individual = Groups {
+    let individual_load = Groups {
         is_shared: false,
         ..group_load(next_members(), SIZES[0], Pace::Window(WINDOW * 9))
     };
-    let (one_to_one, _) = measure(&roost, individual, 1, plan).await?;
+    let (one_to_one, _) = measure(&roost, individual_load, 1, plan).await?;
     let deliveries = "deliveries per server CPU-second";
     run.add(format!("one-to-one: {deliveries}"), "1/CPU-s", one_to_one);
     for size in SIZES {
-        let others = size - 1;
-        let busy = group_load(next_members(), size, Pace::Window(WINDOW));
-        let (per_cpu, _) = measure(&roost, busy, others, plan).await?;
+        let recipients = size - 1;
+        let busy_load = group_load(next_members(), size, Pace::Window(WINDOW));
+        let (per_cpu, _) = measure(&roost, busy_load, recipients, plan).await?;
         run.add(
             format!("groups of {size}: {deliveries}"),
             "1/CPU-s",
@@ -59,9 +59,9 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
             "times",
             per_cpu / one_to_one,
         );
-        let rate = DELIVERIES_PER_SECOND / f64::from(others);
-        let paced = group_load(next_members(), size, Pace::PerSecond(rate));
-        let (_, outcome) = measure(&roost, paced, others, plan).await?;
+        let rate = DELIVERIES_PER_SECOND / f64::from(recipients);
+        let paced_load = group_load(next_members(), size, Pace::PerSecond(rate));
+        let (_, outcome) = measure(&roost, paced_load, recipients, plan).await?;
         run.add(
             format!("groups of {size}: accepted to last member p99"),
             "ms",
@@ -81,18 +81,19 @@ async fn measure_with_busy_group(roost: &Roost, members: Users, plan: &Plan) -> 
     roost.add_users(fairness::SENDERS).await?;
     roost.add_users(fairness::RECEIVERS).await?;
     roost.add_users(members).await?;
-    let quiet = fairness::measure(roost, 0, plan).await?;
+    let quiet_outcome = fairness::measure(roost, 0, plan).await?;
     progress::log("groups", "starting load on a large group");
-    let busy = Load::Groups(group_load(
+    let busy_load = Load::Groups(group_load(
         members,
         members.count,
         Pace::PerSecond(BUSY_PER_SECOND),
     ));
-    let mut busy = Fleet::start(&roost.target(), busy, 1).await?;
-    busy.broadcast(Order::Go).await?;
-    let loaded = fairness::measure(roost, 1, plan).await?;
-    busy.stop().await?;
-    let [quiet_ms, loaded_ms] = [quiet, loaded].map(|outcome| outcome.delivered.quantile_ms(0.99));
+    let mut busy_load = Fleet::start(&roost.target(), busy_load, 1).await?;
+    busy_load.broadcast(WorkerCommand::Go).await?;
+    let loaded_outcome = fairness::measure(roost, 1, plan).await?;
+    busy_load.stop().await?;
+    let [quiet_ms, loaded_ms] =
+        [quiet_outcome, loaded_outcome].map(|outcome| outcome.delivered.quantile_ms(0.99));
     let mut run = Run::default();
     run.add("others' delivered p99", "ms", quiet_ms);
     run.add("others' delivered p99 with a busy group", "ms", loaded_ms);
@@ -109,11 +110,11 @@ fn group_load(members: Users, size: u32, pace: Pace) -> Groups {
     }
 }
 
-/// Returns deliveries per server CPU-second, counting each message as `others` deliveries.
+/// Returns deliveries per server CPU-second, counting each message as `recipients` deliveries.
 async fn measure(
     roost: &Roost,
     groups: Groups,
-    others: u32,
+    recipients: u32,
     plan: &Plan,
 ) -> Result<(f64, Outcome)> {
     roost.add_users(groups.members).await?;
@@ -122,5 +123,5 @@ async fn measure(
     let result = window.measure().await?;
     let messages = result.run.get("per server CPU-second");
     let messages = messages.context("every window reports this metric")?;
-    Ok((messages * f64::from(others), result.outcome))
+    Ok((messages * f64::from(recipients), result.outcome))
 }

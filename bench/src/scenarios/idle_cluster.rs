@@ -1,5 +1,4 @@
-//! The idle-cluster scenario: CPU time and inter-node traffic of a cluster without connected
-//! users.
+//! The idle-cluster scenario: CPU time and inter-node traffic of a cluster without connected users.
 
 use std::time::{Duration, Instant};
 
@@ -11,15 +10,21 @@ use crate::procfs::{loopback_bytes, mib, usage};
 use crate::progress;
 use crate::roost::Roost;
 
-/// Time for bootstrap, elections and transfers to preferred leaders to finish.
+/// Time allowed for bootstrap, elections, and leader transfers to the preferred nodes to finish.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 const SHARDS: [u32; 2] = [32, 256];
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let mut run = Run::default();
-    let [few, many] = SHARDS;
-    let (with_few, with_many) = (measure(plan, few).await?, measure(plan, many).await?);
-    for (shards, node) in [(few, &with_few), (many, &with_many)] {
+    let [few_shards, many_shards] = SHARDS;
+    let (usage_with_few, usage_with_many) = (
+        measure(plan, few_shards).await?,
+        measure(plan, many_shards).await?,
+    );
+    for (shards, node) in [
+        (few_shards, &usage_with_few),
+        (many_shards, &usage_with_many),
+    ] {
         let mut add =
             |metric: &str, unit, value| run.add(format!("{shards} shards: {metric}"), unit, value);
         add("CPU per node", "% of a core", 100.0 * node.cores);
@@ -27,9 +32,10 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         add("memory per node", "MiB", mib(node.memory_bytes as u64));
     }
     // Every node has a replica of every shard.
-    let extra_replicas = f64::from(many - few);
-    let per_replica =
-        |field: fn(&NodeUsage) -> f64| (field(&with_many) - field(&with_few)) / extra_replicas;
+    let extra_replicas = f64::from(many_shards - few_shards);
+    let per_replica = |field: fn(&NodeUsage) -> f64| {
+        (field(&usage_with_many) - field(&usage_with_few)) / extra_replicas
+    };
     run.add("CPU per replica", "cores", per_replica(|node| node.cores));
     run.add(
         "network traffic per replica",
@@ -60,7 +66,7 @@ async fn measure(plan: &Plan, shards: u32) -> Result<NodeUsage> {
     tokio::time::sleep(SETTLE_TIME).await;
     let pids = roost.target().pids;
     let (before, wire_before, start) = (usage(&pids)?, loopback_bytes()?, Instant::now());
-    tokio::time::sleep(plan.measure_duration()).await;
+    tokio::time::sleep(plan.measurement_duration()).await;
     let (after, wire) = (usage(&pids)?, loopback_bytes()? - wire_before);
     let (elapsed, nodes) = (start.elapsed().as_secs_f64(), pids.len() as f64);
     roost.stop().await?;

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::generators::Fleet;
-use crate::load::{Load, Order};
+use crate::generator_fleet::Fleet;
+use crate::load::{Load, WorkerCommand};
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::procfs::usage;
@@ -41,35 +41,41 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let before = usage(pids)?;
     let start = Instant::now();
     let mut fleet = Fleet::start(target, Load::Idle(users), plan.processes).await?;
-    let opened = start.elapsed();
-    let open = usage(pids)?;
+    let open_duration = start.elapsed();
+    let after_open = usage(pids)?;
     progress::log(
         "idle-sessions",
-        &format!("opened {sessions} sessions in {opened:.1?}"),
+        &format!("opened {sessions} sessions in {open_duration:.1?}"),
     );
-    fleet.broadcast(Order::Go).await?;
+    fleet.broadcast(WorkerCommand::Go).await?;
     fleet.run_for(SETTLE_TIME, |_, _| ()).await?;
-    let settled = usage(pids)?;
-    fleet.run_for(plan.measure_duration(), |_, _| ()).await?;
+    let after_settle = usage(pids)?;
+    fleet
+        .run_for(plan.measurement_duration(), |_, _| ())
+        .await?;
     let after = usage(pids)?;
     fleet.stop().await?;
 
     let count = f64::from(sessions);
     let growth = after.memory_bytes.saturating_sub(before.memory_bytes);
-    let login = open.cpu - before.cpu;
-    let idle = after.cpu - settled.cpu;
+    let login_cpu = after_open.cpu - before.cpu;
+    let idle_cpu = after.cpu - after_settle.cpu;
     let mut run = Run::default();
     run.add("memory per session", "bytes", growth as f64 / count);
-    run.add("CPU per login", "ms", login.as_secs_f64() * 1000.0 / count);
+    run.add(
+        "CPU per login",
+        "ms",
+        login_cpu.as_secs_f64() * 1000.0 / count,
+    );
     run.add(
         "logins per server CPU-second",
         "logins/CPU-s",
-        count / login.as_secs_f64(),
+        count / login_cpu.as_secs_f64(),
     );
     run.add(
         "CPU while idle, all nodes",
         "cores",
-        idle.as_secs_f64() / plan.measure_duration().as_secs_f64(),
+        idle_cpu.as_secs_f64() / plan.measurement_duration().as_secs_f64(),
     );
     run.add("sessions", "sessions", count);
     Ok(run)

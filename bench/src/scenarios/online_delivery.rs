@@ -1,9 +1,9 @@
-//! The online-delivery scenario: messages between online users on different nodes, at
-//! saturation and at 1,000 per second.
+//! The online-delivery scenario: messages between online users on different nodes, at saturation
+//! and at 1,000 per second.
 //!
 //! A message counts once its sender has received *delivered*. By then the message has been
 //! accepted, delivered, acknowledged and deleted, and its receipt is on disk on a majority of the
-//! sender's shard.
+//! replicas of the sender's shard.
 
 use anyhow::Result;
 
@@ -27,8 +27,8 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     roost.add_users(RECEIVERS).await?;
     let mut run = Run::default();
     for (prefix, load) in loads(plan) {
-        let (measured, _) = cost::measure("online-delivery", &roost, load, plan).await?;
-        run.extend(prefix, measured);
+        let (load_results, _) = cost::measure("online-delivery", &roost, load, plan).await?;
+        run.extend(prefix, load_results);
     }
     run.add("in flight per sender", "messages", plan.window as f64);
     roost.stop().await?;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use super::idle_sessions;
-use crate::generators::Fleet;
-use crate::load::{Load, Order, Pace, RecipientChoice, Sends};
+use crate::generator_fleet::Fleet;
+use crate::load::{Load, Pace, RecipientChoice, Sends, WorkerCommand};
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::procfs::{mib, usage};
@@ -65,7 +65,7 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let before = usage(pids)?;
     let peak = PeakMemory::watch(pids.clone());
     let start = Instant::now();
-    fleet.broadcast(Order::Go).await?;
+    fleet.broadcast(WorkerCommand::Go).await?;
     fleet
         .wait_finished(LOAD_TIMEOUT, |time, done| {
             log_progress(time, done, "delivered")

@@ -1,5 +1,5 @@
-//! The scale-out scenario: a cluster with a large backlog grows from three to six nodes. The
-//! new nodes receive half of all replicas.
+//! The scale-out scenario: a cluster with a large backlog grows from three to six nodes. The new
+//! nodes receive half of all replicas.
 
 use std::time::{Duration, Instant};
 
@@ -11,16 +11,16 @@ use tokio::time::sleep;
 use super::cold_restart;
 use super::cold_restart::GIB;
 use crate::load::{Load, Pace, Pairs};
+use crate::measurement_window::Window;
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::progress;
 use crate::roost::{NODES, Roost};
 use crate::users::{FIRST_SENDER, Users};
-use crate::window::Window;
 
 const FINAL_NODES: u16 = 2 * NODES;
 const PAIRS: u32 = 50;
-/// Well below saturation, where users notice any added latency.
+/// Message rate. It is well below saturation, because that is when users notice any added latency.
 const MESSAGES_PER_SECOND: f64 = 200.0;
 const BODY_BYTES: usize = 256;
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -49,7 +49,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let during_ms = measure_p99_ms(&roost, 1, plan).await?;
     wait_balanced(&roost).await?;
     let elapsed = start.elapsed().as_secs_f64();
-    let received = roost.sum_metric(RECEIVED_BYTES_METRIC).await?;
+    let received_bytes = roost.sum_metric(RECEIVED_BYTES_METRIC).await?;
     let after_ms = measure_p99_ms(&roost, 2, plan).await?;
     roost.stop().await?;
 
@@ -59,7 +59,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         "s",
         elapsed,
     );
-    run.add("moved", "GiB", received / GIB as f64);
+    run.add("moved", "GiB", received_bytes / GIB as f64);
     // Each body has three copies, and half of all copies move.
     run.add("bodies that must move", "GiB", gib as f64 * 3.0 / 2.0);
     run.add("delivered p99 before", "ms", before_ms);
@@ -105,10 +105,8 @@ async fn wait_balanced(roost: &Roost) -> Result<()> {
             .await
             .context("the cluster is not responding")?;
         let replicas = replica_counts(&status);
-        let (most, fewest) = (replicas.iter().max(), replicas.iter().min());
-        let is_balanced = most
-            .zip(fewest)
-            .is_some_and(|(most, fewest)| most - fewest <= 1);
+        let (max, min) = (replicas.iter().max(), replicas.iter().min());
+        let is_balanced = max.zip(min).is_some_and(|(max, min)| max - min <= 1);
         if is_balanced && replicas.len() == usize::from(FINAL_NODES) && status.moves.is_empty() {
             return Ok(());
         }

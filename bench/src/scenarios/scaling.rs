@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::cost;
-use crate::generators::Fleet;
+use crate::generator_fleet::Fleet;
 use crate::load::{Load, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;
 use crate::plan::Plan;
@@ -21,7 +21,7 @@ const FILL_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Sizes to measure: small ones for a smoke test with `--quick`, or the full set.
 struct Steps {
-    /// Queue counts, each with the depths to measure.
+    /// Numbers of queues, each with the queue depths to measure.
     queues: &'static [(u32, &'static [u64])],
     users: &'static [u32],
     shards: &'static [u32],
@@ -81,12 +81,12 @@ async fn measure_queue_depths(
 ) -> Result<()> {
     let roost = start(plan, plan.shards, users).await?;
     let load = sends(users, BODY_BYTES, plan.window);
-    let mut filled = 0;
+    let mut queued_entries = 0;
     for depth in depths {
         let target_entries = depth * u64::from(users);
         let fill = Load::Sends(Sends {
             choice: RecipientChoice::RoundRobin,
-            messages: Some(target_entries.saturating_sub(filled)),
+            messages: Some(target_entries.saturating_sub(queued_entries)),
             ..load
         });
         let log_progress = |_, done| {
@@ -95,7 +95,8 @@ async fn measure_queue_depths(
         };
         Fleet::run_to_completion(&roost.target(), fill, FILL_TIMEOUT, log_progress).await?;
         let label = format!("{users} queues of {depth} entries");
-        filled = target_entries.max(filled) + measure_step(run, label, &roost, load, plan).await?;
+        queued_entries = target_entries.max(queued_entries)
+            + measure_step(run, label, &roost, load, plan).await?;
     }
     roost.stop().await
 }
@@ -127,9 +128,11 @@ async fn measure_step(
     load: Sends,
     plan: &Plan,
 ) -> Result<u64> {
-    let (measured, outcome) = cost::measure("scaling", roost, Load::Sends(load), plan).await?;
-    let per_cpu = measured.get("per server CPU-second").unwrap_or_default();
+    let (step_results, outcome) = cost::measure("scaling", roost, Load::Sends(load), plan).await?;
+    let per_cpu = step_results
+        .get("per server CPU-second")
+        .unwrap_or_default();
     run.add(label, "msg/CPU-s", per_cpu);
-    let warm_up_ratio = plan.warm_up().as_secs_f64() / plan.measure_duration().as_secs_f64();
+    let warm_up_ratio = plan.warm_up().as_secs_f64() / plan.measurement_duration().as_secs_f64();
     Ok((outcome.done as f64 * (1.0 + warm_up_ratio)) as u64)
 }

@@ -28,7 +28,7 @@ pub(super) fn begin_marker(name: &str) -> String {
 /// # Errors
 /// Fails if the document has no markers, names an unknown table, or has an unterminated marker.
 pub(super) fn fill(text: &str, blocks: &[Block]) -> Result<String> {
-    let mut filled = String::new();
+    let mut output = String::new();
     let mut rest = text;
     while let Some((before, from)) = rest.split_once(BEGIN) {
         let (name, old) = from.split_once(" -->\n").context("unterminated marker")?;
@@ -37,11 +37,11 @@ pub(super) fn fill(text: &str, blocks: &[Block]) -> Result<String> {
         let end = format!("<!-- table:end {name} -->");
         let split = old.split_once(&end);
         let (_, after) = split.with_context(|| format!("table {name} has no end marker"))?;
-        filled += &format!("{before}{}\n\n{}\n{end}", begin_marker(name), block.table);
+        output += &format!("{before}{}\n\n{}\n{end}", begin_marker(name), block.table);
         rest = after;
     }
-    ensure!(!filled.is_empty(), "the document has no markers for tables");
-    Ok(filled + rest)
+    ensure!(!output.is_empty(), "the document has no markers for tables");
+    Ok(output + rest)
 }
 
 #[cfg(test)]
@@ -53,12 +53,12 @@ mod tests {
     #[test]
     fn replaces_text_between_markers() -> Result<()> {
         let blocks = [Block::new("x", "| new |\n".to_owned())];
-        let filled = fill(TEXT, &blocks)?;
+        let output = fill(TEXT, &blocks)?;
         assert_eq!(
-            filled,
+            output,
             "a\n<!-- table:begin x -->\n\n| new |\n\n<!-- table:end x -->\nb\n"
         );
-        assert_eq!(fill(&filled, &blocks)?, filled);
+        assert_eq!(fill(&output, &blocks)?, output);
         assert!(fill(TEXT, &[Block::new("y", String::new())]).is_err());
         assert!(fill("no markers", &blocks).is_err());
         Ok(())

@@ -21,20 +21,20 @@ const MEASURED: &str = include_str!("../../measured.json");
 pub(crate) fn write(document: &Path) -> Result<()> {
     let path = document.display();
     let text = fs::read_to_string(document).with_context(|| format!("failed to read {path}"))?;
-    let filled = document::fill(&text, &blocks()?)?;
-    fs::write(document, filled).with_context(|| format!("failed to write {path}"))
+    let updated_text = document::fill(&text, &blocks()?)?;
+    fs::write(document, updated_text).with_context(|| format!("failed to write {path}"))
 }
 
 /// Returns all tables in document order.
 fn blocks() -> Result<[Block; 5]> {
-    let measured: Vec<Measurement> =
+    let measurements: Vec<Measurement> =
         serde_json::from_str(MEASURED).context("bench/measured.json")?;
     Ok([
-        Block::new("goals-reached", performance::goals(&measured)?),
-        Block::new("growth", performance::growth(&measured)),
-        Block::new("growth-plots", performance::growth_plots(&measured)),
-        Block::new("systems", performance::systems(&measured)),
-        Block::new("systems-plots", performance::systems_plots(&measured)),
+        Block::new("goals-reached", performance::goals(&measurements)?),
+        Block::new("growth", performance::growth(&measurements)),
+        Block::new("growth-plots", performance::growth_plots(&measurements)),
+        Block::new("systems", performance::systems(&measurements)),
+        Block::new("systems-plots", performance::systems_plots(&measurements)),
     ])
 }
 

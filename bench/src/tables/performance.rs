@@ -53,7 +53,7 @@ const GROWTH_AXES: [(&str, &str, &str); 5] = [
 ///
 /// # Errors
 /// Fails if `goals.toml` is malformed.
-pub(super) fn goals(measured: &[Measurement]) -> Result<String> {
+pub(super) fn goals(measurements: &[Measurement]) -> Result<String> {
     let file: GoalsFile = toml::from_str(GOALS).context("bench/goals.toml")?;
     let headings = [
         "scenario",
@@ -65,11 +65,11 @@ pub(super) fn goals(measured: &[Measurement]) -> Result<String> {
     ];
     let mut table = Table::new(&headings);
     for figure in file.figure {
-        let found = find(measured, &figure.scenario, ROOST, &figure.metric);
-        let median = found.map_or_else(|| "not measured".to_owned(), format_value);
-        let runs = found.map(format_runs).unwrap_or_default();
+        let measurement = find(measurements, &figure.scenario, ROOST, &figure.metric);
+        let median = measurement.map_or_else(|| "not measured".to_owned(), format_value);
+        let runs = measurement.map(format_runs).unwrap_or_default();
         let [first, next] = figure.goals;
-        table.row(
+        table.add_row(
             &figure.scenario,
             [figure.description, median, runs, first, next],
         );
@@ -78,7 +78,7 @@ pub(super) fn goals(measured: &[Measurement]) -> Result<String> {
 }
 
 /// Renders the table of cost per message as the data and the cluster grow.
-pub(super) fn growth(measured: &[Measurement]) -> String {
+pub(super) fn growth(measurements: &[Measurement]) -> String {
     let headings = [
         "dimension",
         "values",
@@ -86,13 +86,13 @@ pub(super) fn growth(measured: &[Measurement]) -> String {
         "lowest relative to highest",
     ];
     let mut table = Table::new(&headings);
-    for (steps, axis) in growth_series(measured) {
+    for (steps, axis) in growth_series(measurements) {
         let names: Vec<&str> = steps.iter().map(|(name, _)| *name).collect();
         let rates: Vec<f64> = steps.iter().map(|(_, rate)| *rate).collect();
         let max = rates.iter().copied().fold(0.0, f64::max);
         let min = rates.iter().copied().fold(max, f64::min);
         let join = |values: Vec<String>| values.join(", ");
-        table.row(
+        table.add_row(
             axis,
             [
                 join(names.iter().map(|name| (*name).to_owned()).collect()),
@@ -105,19 +105,21 @@ pub(super) fn growth(measured: &[Measurement]) -> String {
 }
 
 /// Renders the growth data as charts.
-pub(super) fn growth_plots(measured: &[Measurement]) -> String {
-    let plots = growth_series(measured).into_iter().map(|(steps, axis)| {
-        let title = format!("Messages per server CPU-second, by {axis}");
-        plot(&title, &steps, "xychart-beta")
-    });
+pub(super) fn growth_plots(measurements: &[Measurement]) -> String {
+    let plots = growth_series(measurements)
+        .into_iter()
+        .map(|(steps, axis)| {
+            let title = format!("Messages per server CPU-second, by {axis}");
+            plot(&title, &steps, "xychart-beta")
+        });
     plots.collect::<Vec<_>>().join("\n")
 }
 
 /// Returns the steps of each dimension, in measurement order.
-fn growth_series(measured: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static str)> {
+fn growth_series(measurements: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static str)> {
     let is_scaling = |result: &&Measurement| result.scenario == "scaling" && result.system == ROOST;
     let steps = |prefix: &str, suffix: &str| {
-        let figures = measured.iter().filter(is_scaling);
+        let figures = measurements.iter().filter(is_scaling);
         let steps = figures.filter_map(|result| {
             let step = result.metric.strip_prefix(prefix)?.strip_suffix(suffix)?;
             let is_number = step.chars().all(|c| c.is_ascii_digit());
@@ -125,14 +127,14 @@ fn growth_series(measured: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static st
         });
         steps.collect::<Vec<_>>()
     };
-    let all = GROWTH_AXES
+    let series = GROWTH_AXES
         .into_iter()
         .map(|(prefix, suffix, axis)| (steps(prefix, suffix), axis));
-    all.filter(|(steps, _)| !steps.is_empty()).collect()
+    series.filter(|(steps, _)| !steps.is_empty()).collect()
 }
 
 /// Renders the table that compares all measured systems with Roost.
-pub(super) fn systems(measured: &[Measurement]) -> String {
+pub(super) fn systems(measurements: &[Measurement]) -> String {
     let headings = [
         "system",
         "offline-accept: messages per server CPU-second (runs)",
@@ -145,26 +147,26 @@ pub(super) fn systems(measured: &[Measurement]) -> String {
         "reconnect-storm: all delivered",
     ];
     let mut table = Table::new(&headings);
-    for system in system_names(measured) {
-        let lookup = |scenario: &str, metric: &str| find(measured, scenario, system, metric);
+    for system in system_names(measurements) {
+        let lookup = |scenario: &str, metric: &str| find(measurements, scenario, system, metric);
         let cell = |scenario: &str, metric: &str| {
             lookup(scenario, metric).map_or("-".to_owned(), format_value)
         };
         let rate = |scenario: &str| {
-            let found = lookup(scenario, RATE);
-            found.map_or("-".to_owned(), |result| {
+            let measurement = lookup(scenario, RATE);
+            measurement.map_or("-".to_owned(), |result| {
                 format!("{} ({})", format_number(result.value), format_runs(result))
             })
         };
         let ratio = |scenario: &str| {
-            let both = lookup(scenario, RATE).zip(find(measured, scenario, ROOST, RATE));
-            both.map_or("-".to_owned(), |(other, roost)| {
+            let pair = lookup(scenario, RATE).zip(find(measurements, scenario, ROOST, RATE));
+            pair.map_or("-".to_owned(), |(other, roost)| {
                 format!("{:.2}", median_ratio(&other.runs, &roost.runs))
             })
         };
         let syncs = match system {
-            // Not measured here, but verified by a test that traces the nodes: a response is sent
-            // only after two syncs.
+            // Roost's sync count is not measured here. A test that traces the nodes verifies that a
+            // response is sent only after two syncs.
             ROOST => "2 or more".to_owned(),
             _ => cell("offline-accept", "sync calls, one message at a time"),
         };
@@ -180,18 +182,18 @@ pub(super) fn systems(measured: &[Measurement]) -> String {
             cell("idle-sessions", "memory per session"),
             cell("reconnect-storm", "all delivered and acknowledged"),
         ];
-        table.row(&format!("`{system}`"), cells);
+        table.add_row(&format!("`{system}`"), cells);
     }
     table.finish()
 }
 
 /// Renders the system comparison as charts, for offline-accept and online-delivery.
-pub(super) fn systems_plots(measured: &[Measurement]) -> String {
+pub(super) fn systems_plots(measurements: &[Measurement]) -> String {
     let plots = ["offline-accept", "online-delivery"]
         .into_iter()
         .filter_map(|scenario| {
-            let rate = |system| Some((system, find(measured, scenario, system, RATE)?.value));
-            let rates: Vec<(&str, f64)> = system_names(measured)
+            let rate = |system| Some((system, find(measurements, scenario, system, RATE)?.value));
+            let rates: Vec<(&str, f64)> = system_names(measurements)
                 .into_iter()
                 .filter_map(rate)
                 .collect();
@@ -212,9 +214,9 @@ fn median_ratio(runs: &[f64], reference: &[f64]) -> f64 {
 }
 
 /// Returns the system names: Roost first, then the others in file order.
-fn system_names(measured: &[Measurement]) -> Vec<&str> {
+fn system_names(measurements: &[Measurement]) -> Vec<&str> {
     let mut names = vec![ROOST];
-    for result in measured {
+    for result in measurements {
         if !names.contains(&result.system.as_str()) {
             names.push(&result.system);
         }

@@ -9,22 +9,22 @@ impl Table {
     /// Creates a table with the given headings.
     pub(super) fn new(headings: &[&str]) -> Self {
         let mut table = Self(String::new());
-        table.line(headings);
-        table.line(&vec!["---"; headings.len()]);
+        table.write_line(headings);
+        table.write_line(&vec!["---"; headings.len()]);
         table
     }
 
     /// Adds a row with its name and one cell per remaining column.
-    pub(super) fn row(&mut self, name: &str, cells: impl IntoIterator<Item = String>) {
+    pub(super) fn add_row(&mut self, name: &str, cells: impl IntoIterator<Item = String>) {
         let row: Vec<String> = std::iter::once(name.to_owned()).chain(cells).collect();
-        self.line(&row);
+        self.write_line(&row);
     }
 
     pub(super) fn finish(self) -> String {
         self.0
     }
 
-    fn line<T: Display>(&mut self, cells: &[T]) {
+    fn write_line<T: Display>(&mut self, cells: &[T]) {
         for cell in cells {
             self.0 += &format!("| {cell} ");
         }
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn renders_markdown_table() {
         let mut table = Table::new(&["", "b"]);
-        table.row("x", ["1".to_owned()]);
+        table.add_row("x", ["1".to_owned()]);
         assert_eq!(table.finish(), "|  | b |\n| --- | --- |\n| x | 1 |\n");
     }
 }

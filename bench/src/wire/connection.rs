@@ -40,8 +40,8 @@ impl Connection {
             None => Stream::Plain(stream),
             Some(certificate) => {
                 let name = ServerName::from(stream.peer_addr()?.ip());
-                let encrypted = connector(certificate)?.connect(name, stream).await?;
-                Stream::Encrypted(Box::new(encrypted))
+                let tls_stream = connector(certificate)?.connect(name, stream).await?;
+                Stream::Encrypted(Box::new(tls_stream))
             }
         };
         Ok(Self {
@@ -83,13 +83,11 @@ fn connector(certificate: &str) -> Result<TlsConnector> {
     if let Some(config) = CONFIG.get() {
         return Ok(TlsConnector::from(Arc::clone(config)));
     }
-    let mut trusted = RootCertStore::empty();
-    trusted.add(CertificateDer::from_pem_file(certificate)?)?;
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(certificate)?)?;
     let config = ClientConfig::builder_with_provider(crypto_provider());
     let config = config.with_safe_default_protocol_versions();
-    let config = config?
-        .with_root_certificates(trusted)
-        .with_no_client_auth();
+    let config = config?.with_root_certificates(roots).with_no_client_auth();
     let config = CONFIG.get_or_init(|| Arc::new(config));
     Ok(TlsConnector::from(Arc::clone(config)))
 }
@@ -98,17 +96,18 @@ fn connector(certificate: &str) -> Result<TlsConnector> {
 pub(crate) enum ServerEvent {
     /// The server has accepted the message in this slot.
     Accepted(usize),
-    /// A message for this connection's user. Already acknowledged, if the protocol has
+    /// A message for this connection's user. It has already been acknowledged, if the protocol has
     /// acknowledgments.
     Delivered(Vec<u8>),
     /// An irrelevant event.
     Ignored,
 }
 
-/// Unacknowledged messages, for protocols that number messages from 1 and support cumulative acks.
+/// Tracks unacknowledged messages, for protocols that number messages from 1 and support cumulative
+/// acks.
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
-    last: u64,
+    last_number: u64,
     slots: BTreeMap<u64, usize>,
     /// Slots that are acknowledged but not yet returned by `pop_acked`.
     acked: Vec<usize>,
@@ -116,8 +115,8 @@ pub(super) struct InFlight {
 
 impl InFlight {
     pub(super) fn record_sent(&mut self, slot: usize) {
-        self.last += 1;
-        self.slots.insert(self.last, slot);
+        self.last_number += 1;
+        self.slots.insert(self.last_number, slot);
     }
 
     /// Acknowledges one message.

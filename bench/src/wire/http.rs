@@ -53,7 +53,10 @@ impl Http {
     async fn read_response(&mut self) -> Result<HttpResponse> {
         let (mut line, mut location, mut body_bytes) = (String::new(), String::new(), 0);
         self.stream.read_line(&mut line).await?;
-        let is_success = line.split(' ').nth(1).is_some_and(|it| it.starts_with('2'));
+        let is_success = line
+            .split(' ')
+            .nth(1)
+            .is_some_and(|status| status.starts_with('2'));
         ensure!(is_success, "the server answers {line:?}");
         loop {
             line.clear();

@@ -44,7 +44,7 @@ impl Protocol {
 }
 
 impl Wire {
-    /// Connects a user that receives nothing.
+    /// Connects a user that does not receive messages.
     pub(crate) async fn open(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
         Ok(match protocol {
             Protocol::Nats => Self::Nats(Nats::open(server, user).await?),

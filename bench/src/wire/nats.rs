@@ -53,9 +53,9 @@ impl Nats {
         let Some((slot, response)) = self.read_response().await? else {
             return Ok(ServerEvent::Ignored);
         };
-        let rejected = response.windows(7).any(|part| part == b"\"error\"");
+        let is_rejected = response.windows(7).any(|part| part == b"\"error\"");
         let response = String::from_utf8_lossy(&response);
-        ensure!(!rejected, "JetStream rejected a message: {response}");
+        ensure!(!is_rejected, "JetStream rejected a message: {response}");
         Ok(ServerEvent::Accepted(slot))
     }
 

@@ -24,7 +24,7 @@ pub(crate) struct Xmpp {
 }
 
 impl Xmpp {
-    /// Logs in. The user receives nothing yet.
+    /// Connects and logs in. No messages are delivered until presence is sent.
     pub(super) async fn open(server: &str, user: u32) -> Result<Self> {
         let mut xmpp = Self {
             connection: Connection::open(server).await?,
@@ -68,13 +68,14 @@ impl Xmpp {
         self.expect("presence").await
     }
 
-    /// XMPP carries text, so the body is sent as base64.
+    /// Buffers a message. XMPP carries text, so the body is sent as base64.
     pub(super) fn publish(&mut self, slot: usize, to: u32, body: &[u8]) {
         let (to, body) = (name(to), BASE64.encode(body));
         self.write(&format!(
             "<message type='chat' to='{to}@{DOMAIN}'><body>{body}</body></message>"
         ));
-        // Request an ack after every message, as if each sender were waiting for the tick.
+        // Request an ack after every message, as if each sender were waiting for its message to be
+        // accepted.
         if self.acks_enabled {
             self.in_flight.record_sent(slot);
             self.write(ACK_REQUEST);
@@ -92,8 +93,8 @@ impl Xmpp {
             };
             match stanza.name.as_str() {
                 "a" => {
-                    let handled = stanza.handled.context("ack has no count")?;
-                    self.in_flight.ack_up_to(handled);
+                    let handled_count = stanza.handled_count.context("ack has no count")?;
+                    self.in_flight.ack_up_to(handled_count);
                 }
                 "message" => return Ok(ServerEvent::Delivered(BASE64.decode(&stanza.body)?)),
                 // The server may ping to confirm that earlier messages have arrived (XEP-0199).
@@ -139,7 +140,8 @@ pub(crate) fn name(user: u32) -> String {
     format!("u{user}")
 }
 
-/// Not a secret: the server lives for one run and listens only on loopback.
+/// Returns the user's password. Not a secret: the server lives for one run and listens only on
+/// loopback.
 pub(crate) fn password(user: u32) -> String {
     format!("p{user}")
 }
@@ -161,7 +163,7 @@ struct Stanza {
     id: String,
     is_request: bool,
     /// For an ack, the number of stanzas that the server has handled.
-    handled: Option<u64>,
+    handled_count: Option<u64>,
     /// For a message, its body.
     body: String,
 }
@@ -182,7 +184,7 @@ impl Reader {
                         ("type", "error") => {
                             bail!("the server returned an error: <{}>", self.stanza.name)
                         }
-                        ("h", count) => self.stanza.handled = Some(count.parse()?),
+                        ("h", count) => self.stanza.handled_count = Some(count.parse()?),
                         ("type", "get") => self.stanza.is_request = true,
                         ("id", id) => id.clone_into(&mut self.stanza.id),
                         _ => {}
@@ -209,8 +211,9 @@ impl Reader {
             2 => self.stanza.name = name.to_owned(),
             3 => {
                 self.in_body = name == "body";
-                let rejected = matches!(self.stanza.name.as_str(), "error" | "failure" | "failed");
-                ensure!(!rejected, "the server returned an error: <{name}>");
+                let is_rejected =
+                    matches!(self.stanza.name.as_str(), "error" | "failure" | "failed");
+                ensure!(!is_rejected, "the server returned an error: <{name}>");
             }
             _ => {}
         }
@@ -244,7 +247,7 @@ mod tests {
              type='chat'><delay>no</delay><body>aGk=</body><x><body>no</body></x></message>",
         )?;
         assert_eq!(
-            (stanzas[0].name.as_str(), stanzas[0].handled),
+            (stanzas[0].name.as_str(), stanzas[0].handled_count),
             ("a", Some(17))
         );
         assert_eq!(

@@ -207,11 +207,11 @@ fn run(args: &Args, name: &str) -> Result<bool> {
     });
     let verdict = verdict.inspect_err(|error| {
         // There is no history to check. The last line of output must still report the failure.
-        let empty_verdict = serde_json::json!({
+        let failure_verdict = serde_json::json!({
             "scenario": name, "seed": options.seed, "accepted": 0, "lost": 0, "duplicated": 0, "reordered": 0,
             "longest_unavailable_ms": null, "failures": [format!("{error:#}")],
         });
-        println!("{empty_verdict}");
+        println!("{failure_verdict}");
         // The caller reports the error itself.
         let _ = record_failure(&args.out, name, options.seed, &[format!("{error:#}")]);
     })?;

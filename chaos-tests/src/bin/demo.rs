@@ -1,8 +1,8 @@
 //! The demo behind `cargo xtask demo`: sends 1,000 messages, kills a node halfway through, and
-//! loses nothing.
+//! shows that no message is lost.
 //!
 //! Starts three nodes on free ports in a temporary directory. Succeeds only if every step behaves
-//! as described, and always finishes within its timeout. The nodes stop when it exits.
+//! as described, and always finishes within its timeout. The nodes stop when the demo exits.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -150,7 +150,7 @@ fn check_order(deliveries: &[Delivery]) -> Result<()> {
     Ok(())
 }
 
-/// Bob acks the messages, then marks them as read, and Ann receives both receipts.
+/// Has Bob ack the messages and then mark them as read, and checks that Ann receives both receipts.
 async fn check_receipts(
     cluster: &TestCluster,
     narrator: &Narrator,

@@ -26,13 +26,17 @@ pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
 fn check_was_sent(index: &HistoryIndex, delivery: &Delivery) -> Option<Violation> {
     let message = delivery.message.clone();
     let device = delivery.device.clone();
-    let Some(sent) = index.messages.get(&message) else {
+    let Some(sent_message) = index.messages.get(&message) else {
         return Some(Violation::NeverSent { message, device });
     };
-    if !sent.sends.iter().any(|send| send.body == delivery.body) {
+    if !sent_message
+        .sends
+        .iter()
+        .any(|send| send.body == delivery.body)
+    {
         return Some(Violation::BodyChanged { message, device });
     }
-    if sent.is_permanently_rejected() {
+    if sent_message.is_permanently_rejected() {
         return Some(Violation::DeliveredAfterRejection { message, device });
     }
     None
@@ -69,7 +73,7 @@ fn check_no_duplicates(index: &HistoryIndex) -> Vec<Violation> {
 /// Checks that all responses and deliveries agree on which message each ref identifies. Refs
 /// without an incarnation are ambiguous and are ignored.
 fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
-    let accepted = index.messages.iter().flat_map(|(key, message)| {
+    let accepted_refs = index.messages.iter().flat_map(|(key, message)| {
         let refs = message
             .responses
             .iter()
@@ -79,16 +83,16 @@ fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
             });
         refs.map(move |(time, message_ref)| (time, message_ref, key))
     });
-    let delivered = index.deliveries.iter();
-    let delivered =
-        delivered.map(|delivery| (delivery.time, delivery.message_ref, &delivery.message));
-    let mut all: Vec<_> = accepted.chain(delivered).collect();
-    all.retain(|(_, message_ref, _)| message_ref.incarnation > 0);
-    all.sort_unstable_by_key(|(time, ..)| *time);
+    let delivered_refs = index.deliveries.iter();
+    let delivered_refs =
+        delivered_refs.map(|delivery| (delivery.time, delivery.message_ref, &delivery.message));
+    let mut observations: Vec<_> = accepted_refs.chain(delivered_refs).collect();
+    observations.retain(|(_, message_ref, _)| message_ref.incarnation > 0);
+    observations.sort_unstable_by_key(|(time, ..)| *time);
     let mut owners: BTreeMap<(&str, MessageRef), &MessageKey> = BTreeMap::new();
     let mut reported: BTreeSet<(&str, MessageRef)> = BTreeSet::new();
     let mut violations = Vec::new();
-    for (_, message_ref, message) in all {
+    for (_, message_ref, message) in observations {
         let slot = (message.to.as_str(), message_ref);
         let first = *owners.entry(slot).or_insert(message);
         if first != message && reported.insert(slot) {
@@ -105,8 +109,8 @@ fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
 /// Finds entries that were redelivered after their ack was committed.
 fn check_no_redelivery(index: &HistoryIndex) -> impl Iterator<Item = Violation> + '_ {
     let redelivered = |delivery: &&Delivery| {
-        let started = index.clients[&delivery.client].started;
-        index.is_committed(&delivery.device, delivery.message_ref, started)
+        let started_at = index.clients[&delivery.client].started;
+        index.is_committed(&delivery.device, delivery.message_ref, started_at)
     };
     let redelivered = index.deliveries.iter().filter(redelivered);
     redelivered.map(|delivery| Violation::Redelivered {
@@ -142,7 +146,7 @@ fn check_no_loss(index: &HistoryIndex) -> Vec<Violation> {
 }
 
 fn must_receive(message: &Message, lifecycle: &DeviceLifecycle) -> bool {
-    let (Some((accepted, _)), Some(sent), Some(added), Some(drained)) = (
+    let (Some((accepted_at, _)), Some(sent_at), Some(added_at), Some(drained_at)) = (
         message.accepted(),
         message.first_sent(),
         lifecycle.added,
@@ -150,18 +154,18 @@ fn must_receive(message: &Message, lifecycle: &DeviceLifecycle) -> bool {
     ) else {
         return false;
     };
-    let drained_after = |accepted: EventTime| accepted < drained;
+    let drained_after = |accepted_at: EventTime| accepted_at < drained_at;
     lifecycle.removed.is_none()
-        && added < sent
-        && drained_after(accepted)
-        && !message.may_have_expired(drained.at_us)
+        && added_at < sent_at
+        && drained_after(accepted_at)
+        && !message.may_have_expired(drained_at.at_us)
 }
 
 /// Whether a full queue evicted the message after another device received it, and this device was
 /// notified.
 pub(super) fn was_evicted(index: &HistoryIndex, message: &Message, device: &Device) -> bool {
-    let accepted = message.accepted();
-    accepted.is_some_and(|(_, message_ref)| index.was_evicted(device, message_ref))
+    let acceptance = message.accepted();
+    acceptance.is_some_and(|(_, message_ref)| index.was_evicted(device, message_ref))
 }
 
 fn missing_violation(key: &MessageKey, device: &Device, received_elsewhere: bool) -> Violation {

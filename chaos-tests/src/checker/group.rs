@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use prost::Message as _;
 use roost_client::wire::v1::{Envelope, Notice, notice};
 
-/// An entry that a member receives at one seq of the group.
+/// An entry that a member receives at a given seq in the group's log.
 #[derive(Clone, Debug, PartialEq)]
 enum LogEntry {
     Message {
@@ -20,7 +20,7 @@ enum LogEntry {
     Other,
 }
 
-/// A group with permanent members who write, and a guest who repeatedly joins and leaves.
+/// A group with permanent members who send messages, and a guest who repeatedly joins and leaves.
 #[derive(Clone, Debug)]
 pub struct Group {
     /// The group's address.
@@ -78,34 +78,34 @@ impl Group {
 
     /// Compares the logs of the writers (in the order of `writers`) and the guest, and returns how
     /// many times the guest joined or left. `sent` maps seqs to the ids of all accepted messages.
-    /// The guest is a member between its own notices; the others are notified of a join later.
+    /// The guest counts as a member between the join and leave notices in its own log; the other
+    /// members are notified of a join later.
     ///
     /// # Errors
     /// Fails if a member misses a message, a non-member receives one, or members disagree on the
     /// order.
     pub fn check(&self, sent: &BTreeMap<u64, String>, logs: &[Log], guest: &Log) -> Result<usize> {
         // Each log lacks only its owner's messages.
-        let mut all = BTreeMap::new();
+        let mut merged_log = BTreeMap::new();
         for (seq, entry) in logs.iter().flat_map(|log| &log.0) {
-            let existing = *all.entry(*seq).or_insert(entry);
+            let existing = *merged_log.entry(*seq).or_insert(entry);
             ensure!(
                 existing == entry,
                 "seq {seq} is both {existing:?} and {entry:?}"
             );
         }
         for (seq, id) in sent {
-            let is_delivered =
-                matches!(all.get(seq), Some(LogEntry::Message { id: entry, .. }) if entry == id);
+            let is_delivered = matches!(merged_log.get(seq), Some(LogEntry::Message { id: entry, .. }) if entry == id);
             ensure!(is_delivered, "the message at seq {seq} was lost: {id}");
         }
-        let seqs: BTreeSet<u64> = all.keys().chain(guest.0.keys()).copied().collect();
+        let seqs: BTreeSet<u64> = merged_log.keys().chain(guest.0.keys()).copied().collect();
         let (mut is_member, mut changes) = (false, 0);
         for seq in seqs {
             let guest_entry = guest.0.get(&seq);
             if let Some(LogEntry::GuestMembership(joined)) = guest_entry {
                 (is_member, changes) = (*joined, changes + 1);
             }
-            match all.get(&seq) {
+            match merged_log.get(&seq) {
                 Some(LogEntry::GuestMembership(joined)) => ensure!(
                     is_member == *joined,
                     "seq {seq}: the others were notified that the guest's membership is \
@@ -182,24 +182,24 @@ mod tests {
         log
     }
 
-    /// Ann sends 1, 4 and 6. The guest is a member from 2 to 5, and the others are notified of the
-    /// join at 3.
+    /// Ann sends the messages at seqs 1, 4 and 6. The guest is a member from seq 2 to 5, and the
+    /// other members are notified of the join at seq 3.
     fn check_with_guest_messages(guest_seqs: &[u64]) -> Result<usize> {
-        let [own_notice, joined, left] = [
+        let [own_notice, join_notice, leave_notice] = [
             change(2, &["eve"], &[]),
             change(3, &["eve"], &[]),
             change(5, &[], &["eve"]),
         ];
         let sent = BTreeMap::from([1, 4, 6].map(|seq| (seq, format!("m{seq}"))));
-        let ann_log = log(vec![joined.clone(), left.clone()]);
+        let ann_log = log(vec![join_notice.clone(), leave_notice.clone()]);
         let bob_log = log(vec![
             message_at(1, "ann"),
-            joined,
+            join_notice,
             message_at(4, "ann"),
-            left.clone(),
+            leave_notice.clone(),
             message_at(6, "ann"),
         ]);
-        let mut entries = vec![own_notice, left];
+        let mut entries = vec![own_notice, leave_notice];
         entries.extend(guest_seqs.iter().map(|seq| message_at(*seq, "ann")));
         entries.sort_by_key(|entry| entry.message_ref.map(|message_ref| message_ref.seq));
         group().check(&sent, &[ann_log, bob_log], &log(entries))
@@ -208,8 +208,11 @@ mod tests {
     #[test]
     fn guest_receives_messages_only_while_member() {
         assert_eq!(check_with_guest_messages(&[4]).ok(), Some(2));
-        for wrong in [&[][..], &[1, 4], &[4, 6]] {
-            assert!(check_with_guest_messages(wrong).is_err(), "{wrong:?}");
+        for wrong_seqs in [&[][..], &[1, 4], &[4, 6]] {
+            assert!(
+                check_with_guest_messages(wrong_seqs).is_err(),
+                "{wrong_seqs:?}"
+            );
         }
     }
 
@@ -223,7 +226,7 @@ mod tests {
     fn message_received_by_no_member_is_lost() {
         let sent = BTreeMap::from([(1, "m1".to_owned())]);
         let logs = [Log::default(), Log::default()];
-        let checked = group().check(&sent, &logs, &Log::default());
-        assert!(checked.is_err_and(|error| error.to_string().contains("lost")));
+        let result = group().check(&sent, &logs, &Log::default());
+        assert!(result.is_err_and(|error| error.to_string().contains("lost")));
     }
 }

@@ -25,10 +25,10 @@ pub(super) struct HistoryIndex {
     /// The first entry that each device received.
     first_delivery: BTreeMap<Device, (EventTime, MessageRef)>,
     /// Acks known to be committed, by device.
-    committed: BTreeMap<Device, Vec<CursorUpdate>>,
+    committed_acks: BTreeMap<Device, Vec<CursorUpdate>>,
     /// Read marks, by reader and sender.
-    reads: BTreeMap<(String, String), Vec<CursorUpdate>>,
-    /// Start of the allowed clock skew, and its size in milliseconds.
+    read_marks: BTreeMap<(String, String), Vec<CursorUpdate>>,
+    /// The time from which clock skew is allowed, and the maximum skew in milliseconds.
     clock_skew: Option<(EventTime, u64)>,
     /// Queue limit, if the run may reach it.
     queue_entries_max: Option<u64>,
@@ -309,7 +309,7 @@ impl HistoryIndex {
         let requests = self.ack_requests.entry(device.clone()).or_default();
         requests.push((client, mark));
         if committed {
-            self.committed.entry(device).or_default().push(mark);
+            self.committed_acks.entry(device).or_default().push(mark);
         }
     }
 
@@ -322,7 +322,10 @@ impl HistoryIndex {
         committed: bool,
     ) {
         let reader = self.client_mut(client).device.user.clone();
-        let marks = self.reads.entry((reader, from.to_owned())).or_default();
+        let marks = self
+            .read_marks
+            .entry((reader, from.to_owned()))
+            .or_default();
         marks.push(CursorUpdate {
             time,
             cursor,
@@ -379,7 +382,7 @@ impl HistoryIndex {
         message_ref: MessageRef,
         before: EventTime,
     ) -> bool {
-        let mut marks = self.committed.get(device).into_iter().flatten();
+        let mut marks = self.committed_acks.get(device).into_iter().flatten();
         marks.any(|mark| mark.time < before && mark.covers(message_ref))
     }
 
@@ -392,11 +395,11 @@ impl HistoryIndex {
         let Some(reported_at) = self.skip_reported_at(device, message_ref) else {
             return false;
         };
-        let mut others = self.ack_requests.iter().filter(|(other, _)| {
+        let mut other_devices = self.ack_requests.iter().filter(|(other, _)| {
             let same_user = other.user == device.user;
             same_user && *other != device
         });
-        let acked_elsewhere = others.any(|(_, marks)| {
+        let acked_elsewhere = other_devices.any(|(_, marks)| {
             let mut marks = marks.iter();
             marks.any(|(_, mark)| mark.time < reported_at && mark.covers(message_ref))
         });
@@ -405,8 +408,8 @@ impl HistoryIndex {
     }
 
     fn skip_reported_at(&self, device: &Device, message_ref: MessageRef) -> Option<EventTime> {
-        let own = self.clients.values().filter(|c| c.device == *device);
-        let mut incoming = own.flat_map(|client| &client.incoming);
+        let device_clients = self.clients.values().filter(|c| c.device == *device);
+        let mut incoming = device_clients.flat_map(|client| &client.incoming);
         incoming.find_map(|(time, incoming)| match incoming {
             Incoming::Skipped(first, last) => {
                 let same_queue = first.incarnation == message_ref.incarnation;
@@ -425,13 +428,13 @@ impl HistoryIndex {
     }
 
     /// Returns a user's read marks for messages from `sender`.
-    pub(super) fn reads(
+    pub(super) fn read_marks(
         &self,
         user: &str,
         sender: &str,
     ) -> impl Iterator<Item = CursorUpdate> + '_ {
         let key = (user.to_owned(), sender.to_owned());
-        self.reads.get(&key).into_iter().flatten().copied()
+        self.read_marks.get(&key).into_iter().flatten().copied()
     }
 }
 
@@ -460,7 +463,8 @@ impl Message {
             })
     }
 
-    /// `NOT_FOUND` is not final: the message may be accepted once the recipient has an account.
+    /// Whether the message received a final rejection. `NOT_FOUND` does not count if the message
+    /// was also accepted, which can happen once the recipient has an account.
     pub(super) fn is_permanently_rejected(&self) -> bool {
         let is_accepted = self.accepted().is_some();
         let mut responses = self.responses.iter();

@@ -2,8 +2,8 @@
 //!
 //! The checker is a pure function of the history, and it never guesses. Indeterminate outcomes (a
 //! response that never arrived, a device that was not drained) are not violations. It assumes that
-//! no client is dropped while a final rejection is in transit to it, because nothing records such a
-//! gap in a conversation.
+//! no client is dropped while a final rejection is in transit to it, because no event would explain
+//! the resulting gap in the conversation.
 //!
 //! `history_index` groups the events by message, device and client. `delivery` (C2, C3, C5),
 //! `order` (C4), `receipts` (C6) and `responses` (stable codes) each check one aspect. [`group`] is
@@ -55,7 +55,7 @@ pub enum Violation {
         /// The device that missed the message.
         device: Device,
     },
-    /// Two messages had the same ref in a queue, so the first one was rolled back.
+    /// Two messages had the same ref in a queue, which means that the first one was rolled back.
     #[error(
         "message ref reused: {message} is at {message_ref}, which was already assigned to {first}"
     )]
@@ -156,7 +156,7 @@ pub enum Violation {
         /// The device that missed it.
         device: Device,
     },
-    /// One id received two different final responses.
+    /// The same message id received two different final responses.
     #[error("conflicting responses: {message} got {first}, then {then}")]
     ConflictingResponses {
         /// The message.

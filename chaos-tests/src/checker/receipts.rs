@@ -17,11 +17,11 @@ pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
 }
 
 fn check_causality(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Vec<Violation> {
-    let unexpected = client
+    let unexpected_receipts = client
         .receipts
         .iter()
         .filter(|(time, key, status)| !has_cause(index, *time, key, *status));
-    unexpected
+    unexpected_receipts
         .map(|(_, key, status)| Violation::ReceiptWithoutCause {
             message: key.clone(),
             status: *status,
@@ -42,11 +42,13 @@ fn has_cause(
     let Some((_, message_ref)) = message.accepted() else {
         return false;
     };
-    let before = |mark: CursorUpdate| mark.time < time && mark.covers(message_ref);
+    let is_earlier_cause = |mark: CursorUpdate| mark.time < time && mark.covers(message_ref);
     match status {
         DeliveryStatus::Accepted => true,
-        DeliveryStatus::Delivered => index.acks(&key.to).any(before),
-        DeliveryStatus::Read => index.reads(&key.to, &key.from.user).any(before),
+        DeliveryStatus::Delivered => index.acks(&key.to).any(is_earlier_cause),
+        DeliveryStatus::Read => index
+            .read_marks(&key.to, &key.from.user)
+            .any(is_earlier_cause),
         DeliveryStatus::Expired => {
             message.may_have_expired(time.at_us)
                 && !acked_before_expiry(index, key, message, message_ref)
@@ -68,10 +70,10 @@ fn acked_before_expiry(
 }
 
 fn check_monotonic(client_id: ClientId, client: &Client) -> Vec<Violation> {
-    let mut highest: BTreeMap<&MessageKey, DeliveryStatus> = BTreeMap::new();
+    let mut highest_status: BTreeMap<&MessageKey, DeliveryStatus> = BTreeMap::new();
     let mut violations = Vec::new();
     for (_, key, status) in &client.receipts {
-        let first = *highest.entry(key).or_insert(*status);
+        let first = *highest_status.entry(key).or_insert(*status);
         let expired_after_delivery = matches!(
             (first, status),
             (
@@ -87,33 +89,33 @@ fn check_monotonic(client_id: ClientId, client: &Client) -> Vec<Violation> {
                 client: client_id,
             });
         }
-        highest.insert(key, first.max(*status));
+        highest_status.insert(key, first.max(*status));
     }
     violations
 }
 
-/// Checks that a client that waited for its receipts was notified of everything committed before
-/// then.
+/// Checks that a client that waited for its receipts was notified of every status change committed
+/// before it stopped waiting.
 fn check_complete(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Vec<Violation> {
-    let Some(settled) = client.settled else {
+    let Some(settled_at) = client.settled else {
         return Vec::new();
     };
-    let mut highest: BTreeMap<&MessageKey, DeliveryStatus> = BTreeMap::new();
+    let mut highest_status: BTreeMap<&MessageKey, DeliveryStatus> = BTreeMap::new();
     for (_, key, status) in &client.receipts {
-        let reported = highest.entry(key).or_insert(*status);
-        *reported = (*reported).max(*status);
+        let reported_status = highest_status.entry(key).or_insert(*status);
+        *reported_status = (*reported_status).max(*status);
     }
     let mut violations = Vec::new();
     for key in &client.sent {
         let Some((_, message_ref)) = index.messages[key].accepted() else {
             continue;
         };
-        let reported = highest
+        let reported_status = highest_status
             .get(key)
             .copied()
             .unwrap_or(DeliveryStatus::Accepted);
-        let expected = expected_status(index, key, message_ref, settled);
-        if reported < expected {
+        let expected = expected_status(index, key, message_ref, settled_at);
+        if reported_status < expected {
             violations.push(Violation::ReceiptMissing {
                 message: key.clone(),
                 status: expected,
@@ -128,15 +130,15 @@ fn expected_status(
     index: &HistoryIndex,
     key: &MessageKey,
     message_ref: MessageRef,
-    settled: EventTime,
+    settled_at: EventTime,
 ) -> DeliveryStatus {
-    let committed =
-        |mark: CursorUpdate| mark.committed && mark.time < settled && mark.covers(message_ref);
-    if index.reads(&key.to, &key.from.user).any(committed) {
+    let is_committed =
+        |mark: CursorUpdate| mark.committed && mark.time < settled_at && mark.covers(message_ref);
+    if index.read_marks(&key.to, &key.from.user).any(is_committed) {
         DeliveryStatus::Read
-    } else if index.acks(&key.to).any(committed) {
+    } else if index.acks(&key.to).any(is_committed) {
         DeliveryStatus::Delivered
-    } else if index.messages[key].may_have_expired(settled.at_us)
+    } else if index.messages[key].may_have_expired(settled_at.at_us)
         && !index.acks(&key.to).any(|mark| mark.covers(message_ref))
     {
         DeliveryStatus::Expired

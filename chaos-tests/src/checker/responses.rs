@@ -40,13 +40,13 @@ pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
 }
 
 fn check_idempotent(key: &MessageKey, message: &Message) -> Option<Violation> {
-    let mut finals = message
+    let mut final_responses = message
         .responses
         .iter()
         .map(|(_, response)| response)
         .filter(|response| is_final(response));
-    let first = finals.next()?;
-    let then = finals.find(|response| *response != first)?;
+    let first = final_responses.next()?;
+    let then = final_responses.find(|response| *response != first)?;
     Some(Violation::ConflictingResponses {
         message: key.clone(),
         first: format_response(first),
@@ -54,8 +54,9 @@ fn check_idempotent(key: &MessageKey, message: &Message) -> Option<Violation> {
     })
 }
 
-/// `POSITION_TAKEN` refers to an earlier final response that the server no longer has. `NOT_FOUND`
-/// applies only until the recipient has an account.
+/// Whether the response is final. `POSITION_TAKEN` is not, because it stands in for an earlier
+/// final response that the server no longer has. Neither is `NOT_FOUND`, which applies only until
+/// the recipient has an account.
 fn is_final(response: &SendOutcome) -> bool {
     match response {
         SendOutcome::Accepted(_) => true,

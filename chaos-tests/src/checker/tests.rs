@@ -1,4 +1,4 @@
-//! Handwritten histories: a valid one, and one for each violation that contains only that
+//! Handwritten histories: a valid one, and one per kind of violation that contains no other
 //! violation.
 
 use super::*;
@@ -35,8 +35,8 @@ fn key(id: &str) -> MessageKey {
 }
 
 const SENDER: ClientId = ClientId(1);
-const FIRST: ClientId = ClientId(2);
-const SECOND: ClientId = ClientId(3);
+const FIRST_RECEIVER: ClientId = ClientId(2);
+const SECOND_RECEIVER: ClientId = ClientId(3);
 
 impl HistoryBuilder {
     fn new() -> Self {
@@ -48,8 +48,8 @@ impl HistoryBuilder {
             history.add(Event::DeviceAdded { device });
         }
         history.start_client(SENDER, device(ANN, 1), None);
-        history.start_client(FIRST, device(BOB, 1), Some(entry_ref(0)));
-        history.start_client(SECOND, device(BOB, 2), Some(entry_ref(0)));
+        history.start_client(FIRST_RECEIVER, device(BOB, 1), Some(entry_ref(0)));
+        history.start_client(SECOND_RECEIVER, device(BOB, 2), Some(entry_ref(0)));
         history
     }
 
@@ -190,13 +190,15 @@ impl HistoryBuilder {
 fn one_delivered_message() -> HistoryBuilder {
     let mut history = HistoryBuilder::new();
     history.send(&["a"]).accepted("a", 1);
-    history.delivered(FIRST, "a", 1).delivered(SECOND, "a", 1);
+    history
+        .delivered(FIRST_RECEIVER, "a", 1)
+        .delivered(SECOND_RECEIVER, "a", 1);
     history
 }
 
-/// There are no false positives. The history contains everything that a correct run may: retries, a
-/// rejection and an expiry within a conversation, a client that restarts without a cursor, and
-/// every kind of receipt.
+/// The checker reports no false positives. The history contains everything that can occur in a
+/// correct run: retries, a rejection and an expiry within a conversation, a client that restarts
+/// without a cursor, and every kind of receipt.
 #[test]
 fn valid_history_passes() {
     let mut history = HistoryBuilder::new();
@@ -208,21 +210,31 @@ fn valid_history_passes() {
         .accepted("short", 3);
     history.rejected("full", "QUEUE_FULL", false);
     history.accepted("c", 4).accepted("b", 2);
-    history.delivered(FIRST, "a", 1).acked(FIRST, 1);
-    history.delivered(FIRST, "b", 2).wait_ms(100);
-    let again = ClientId(9);
-    history.start_client(again, device(BOB, 1), None);
-    history.delivered(again, "b", 2).skipped(again, 3, 3);
-    history.delivered(again, "c", 4).acked(again, 4);
+    history
+        .delivered(FIRST_RECEIVER, "a", 1)
+        .acked(FIRST_RECEIVER, 1);
+    history.delivered(FIRST_RECEIVER, "b", 2).wait_ms(100);
+    let restarted_client = ClientId(9);
+    history.start_client(restarted_client, device(BOB, 1), None);
+    history
+        .delivered(restarted_client, "b", 2)
+        .skipped(restarted_client, 3, 3);
+    history
+        .delivered(restarted_client, "c", 4)
+        .acked(restarted_client, 4);
     history
         .receipt("a", DeliveryStatus::Delivered)
         .receipt("short", DeliveryStatus::Expired);
-    history.read(again, 4);
+    history.read(restarted_client, 4);
     for id in ["a", "b", "c"] {
         history.receipt(id, DeliveryStatus::Read);
     }
-    history.delivered(SECOND, "a", 1).delivered(SECOND, "b", 2);
-    history.skipped(SECOND, 3, 3).delivered(SECOND, "c", 4);
+    history
+        .delivered(SECOND_RECEIVER, "a", 1)
+        .delivered(SECOND_RECEIVER, "b", 2);
+    history
+        .skipped(SECOND_RECEIVER, 3, 3)
+        .delivered(SECOND_RECEIVER, "c", 4);
     history.finish();
     assert_eq!(history.check(), []);
 }
@@ -284,25 +296,27 @@ fn detects_message_lost_before_expiry() {
 fn detects_message_removed_before_all_devices_received_it() {
     let mut history = HistoryBuilder::new();
     history.send(&["a"]).accepted("a", 1);
-    history.delivered(FIRST, "a", 1).acked(FIRST, 1);
+    history
+        .delivered(FIRST_RECEIVER, "a", 1)
+        .acked(FIRST_RECEIVER, 1);
     history.receipt("a", DeliveryStatus::Delivered).finish();
-    let early = Violation::RemovedEarly {
+    let violation = Violation::RemovedEarly {
         message: key("a"),
         device: device(BOB, 2),
     };
-    assert_eq!(history.check(), [early]);
+    assert_eq!(history.check(), [violation]);
 }
 
 /// A delivery has an id that no client sent.
 #[test]
 fn detects_fabricated_message() {
     let mut history = one_delivered_message();
-    history.delivered(FIRST, "ghost", 2).finish();
-    let fabricated = Violation::NeverSent {
+    history.delivered(FIRST_RECEIVER, "ghost", 2).finish();
+    let violation = Violation::NeverSent {
         message: key("ghost"),
         device: device(BOB, 1),
     };
-    assert_eq!(history.check(), [fabricated]);
+    assert_eq!(history.check(), [violation]);
 }
 
 /// A delivery has the right id but a different body.
@@ -311,14 +325,14 @@ fn detects_changed_body() {
     let mut history = HistoryBuilder::new();
     history.send(&["a"]).accepted("a", 1);
     history
-        .delivered_body(FIRST, "a", 1, "A")
-        .delivered(SECOND, "a", 1);
+        .delivered_body(FIRST_RECEIVER, "a", 1, "A")
+        .delivered(SECOND_RECEIVER, "a", 1);
     history.finish();
-    let changed = Violation::BodyChanged {
+    let violation = Violation::BodyChanged {
         message: key("a"),
         device: device(BOB, 1),
     };
-    assert_eq!(history.check(), [changed]);
+    assert_eq!(history.check(), [violation]);
 }
 
 /// A message is delivered after a final rejection.
@@ -326,12 +340,12 @@ fn detects_changed_body() {
 fn detects_delivery_after_rejection() {
     let mut history = HistoryBuilder::new();
     history.send(&["a"]).rejected("a", "QUEUE_FULL", false);
-    history.delivered(FIRST, "a", 1).finish();
-    let delivered = Violation::DeliveredAfterRejection {
+    history.delivered(FIRST_RECEIVER, "a", 1).finish();
+    let violation = Violation::DeliveredAfterRejection {
         message: key("a"),
         device: device(BOB, 1),
     };
-    assert_eq!(history.check(), [delivered]);
+    assert_eq!(history.check(), [violation]);
 }
 
 /// Every kind of duplicate is detected: a second entry for the same message, the same entry
@@ -345,11 +359,11 @@ fn detects_duplicates() {
         again: entry_ref(again),
     };
     let mut second_entry = one_delivered_message();
-    second_entry.delivered(FIRST, "a", 2).finish();
+    second_entry.delivered(FIRST_RECEIVER, "a", 2).finish();
     assert_eq!(second_entry.check(), [duplicated(1, 2)]);
 
     let mut same_entry = one_delivered_message();
-    same_entry.delivered(FIRST, "a", 1).finish();
+    same_entry.delivered(FIRST_RECEIVER, "a", 1).finish();
     assert_eq!(same_entry.check(), [duplicated(1, 1)]);
 
     let mut behind_cursor = one_delivered_message();
@@ -361,45 +375,45 @@ fn detects_duplicates() {
 
 /// An entry must not be redelivered after its ack was committed, as a deposed leader might do. This
 /// applies to a client that starts later without a cursor; a client that started earlier, or
-/// another device, may still receive it.
+/// another device, may still receive the entry.
 #[test]
 fn detects_redelivery_after_committed_ack() {
-    let again = ClientId(9);
-    let mut before = one_delivered_message();
-    before.start_client(again, device(BOB, 1), None);
-    before
-        .acked(FIRST, 1)
-        .delivered(again, "a", 1)
-        .acked(SECOND, 1);
+    let restarted_client = ClientId(9);
+    let mut started_before = one_delivered_message();
+    started_before.start_client(restarted_client, device(BOB, 1), None);
+    started_before
+        .acked(FIRST_RECEIVER, 1)
+        .delivered(restarted_client, "a", 1)
+        .acked(SECOND_RECEIVER, 1);
     assert_eq!(
-        before
+        started_before
             .receipt("a", DeliveryStatus::Delivered)
             .finish()
             .check(),
         []
     );
 
-    let mut other = one_delivered_message();
-    other
-        .acked(SECOND, 1)
-        .start_client(again, device(BOB, 1), None);
-    other
-        .delivered(again, "a", 1)
+    let mut other_device = one_delivered_message();
+    other_device
+        .acked(SECOND_RECEIVER, 1)
+        .start_client(restarted_client, device(BOB, 1), None);
+    other_device
+        .delivered(restarted_client, "a", 1)
         .receipt("a", DeliveryStatus::Delivered);
-    assert_eq!(other.finish().check(), []);
+    assert_eq!(other_device.finish().check(), []);
 
-    let mut after = one_delivered_message();
-    after
-        .acked(FIRST, 1)
-        .start_client(again, device(BOB, 1), None);
-    after
-        .delivered(again, "a", 1)
+    let mut started_after = one_delivered_message();
+    started_after
+        .acked(FIRST_RECEIVER, 1)
+        .start_client(restarted_client, device(BOB, 1), None);
+    started_after
+        .delivered(restarted_client, "a", 1)
         .receipt("a", DeliveryStatus::Delivered);
     let redelivered = Violation::Redelivered {
         message: key("a"),
         device: device(BOB, 1),
     };
-    assert_eq!(after.finish().check(), [redelivered]);
+    assert_eq!(started_after.finish().check(), [redelivered]);
 }
 
 /// A reordered conversation is detected, both from responses that give the later message the
@@ -419,21 +433,24 @@ fn detects_reordered_messages() {
 
     let mut deliveries = HistoryBuilder::new();
     deliveries.send(&["a", "b"]);
-    deliveries.delivered(FIRST, "b", 1).delivered(FIRST, "a", 2);
+    deliveries
+        .delivered(FIRST_RECEIVER, "b", 1)
+        .delivered(FIRST_RECEIVER, "a", 2);
     assert_eq!(deliveries.check(), swapped);
 }
 
 /// Sequence numbers descend, or are missing without explanation.
 #[test]
 fn detects_descending_or_missing_seqs() {
-    let mut back = HistoryBuilder::new();
-    back.send(&["a"])
-        .skipped(FIRST, 1, 3)
-        .delivered(FIRST, "a", 2);
+    let mut descending_history = HistoryBuilder::new();
+    descending_history
+        .send(&["a"])
+        .skipped(FIRST_RECEIVER, 1, 3)
+        .delivered(FIRST_RECEIVER, "a", 2);
     let first = entry_ref(3);
     let then = entry_ref(2);
     assert_eq!(
-        back.check(),
+        descending_history.check(),
         [Violation::QueueOutOfOrder {
             device: device(BOB, 1),
             first,
@@ -441,12 +458,12 @@ fn detects_descending_or_missing_seqs() {
         }]
     );
 
-    let mut jump = HistoryBuilder::new();
-    jump.send(&["a"]).delivered(FIRST, "a", 3);
+    let mut gap_history = HistoryBuilder::new();
+    gap_history.send(&["a"]).delivered(FIRST_RECEIVER, "a", 3);
     let first = entry_ref(0);
     let then = entry_ref(3);
     assert_eq!(
-        jump.check(),
+        gap_history.check(),
         [Violation::QueueGap {
             device: device(BOB, 1),
             first,
@@ -460,17 +477,21 @@ fn detects_descending_or_missing_seqs() {
 /// where a partition delayed that ack.
 #[test]
 fn entries_acked_by_earlier_client_are_not_a_gap() {
-    const AGAIN: ClientId = ClientId(4);
+    const RESTARTED_CLIENT: ClientId = ClientId(4);
     let history = |acked_seq: u64| {
         let mut history = HistoryBuilder::new();
         history.send(&["a", "b", "c"]);
-        history.delivered(FIRST, "a", 1).delivered(FIRST, "b", 2);
+        history
+            .delivered(FIRST_RECEIVER, "a", 1)
+            .delivered(FIRST_RECEIVER, "b", 2);
         history.add(Event::AckCalled {
-            client: FIRST,
+            client: FIRST_RECEIVER,
             cursor: entry_ref(acked_seq),
         });
-        history.start_client(AGAIN, device(BOB, 1), None);
-        history.delivered(AGAIN, "a", 1).delivered(AGAIN, "c", 3);
+        history.start_client(RESTARTED_CLIENT, device(BOB, 1), None);
+        history
+            .delivered(RESTARTED_CLIENT, "a", 1)
+            .delivered(RESTARTED_CLIENT, "c", 3);
         history.check()
     };
     assert_eq!(history(2), []);
@@ -483,19 +504,22 @@ fn entries_acked_by_earlier_client_are_not_a_gap() {
 }
 
 /// An entry that was delivered and then removed without an ack is detected. A client crashes after
-/// receiving two entries and acking one or none, and the next client starts after both.
+/// receiving two entries and acking at most the first, and the next client resumes after both
+/// entries.
 #[test]
 fn entry_removed_without_ack_is_a_gap() {
-    const AGAIN: ClientId = ClientId(4);
+    const RESTARTED_CLIENT: ClientId = ClientId(4);
     for acked_seq in [None, Some(1)] {
         let mut history = HistoryBuilder::new();
         history.send(&["a", "b", "c"]);
-        history.delivered(FIRST, "a", 1).delivered(FIRST, "b", 2);
+        history
+            .delivered(FIRST_RECEIVER, "a", 1)
+            .delivered(FIRST_RECEIVER, "b", 2);
         if let Some(acked_seq) = acked_seq {
-            history.acked(FIRST, acked_seq);
+            history.acked(FIRST_RECEIVER, acked_seq);
         }
-        history.start_client(AGAIN, device(BOB, 1), None);
-        history.delivered(AGAIN, "c", 3);
+        history.start_client(RESTARTED_CLIENT, device(BOB, 1), None);
+        history.delivered(RESTARTED_CLIENT, "c", 3);
         let gap = Violation::QueueGap {
             device: device(BOB, 1),
             first: entry_ref(acked_seq.unwrap_or(0)),
@@ -511,7 +535,9 @@ fn entry_removed_without_ack_is_a_gap() {
 fn detects_gap_in_conversation() {
     let mut history = HistoryBuilder::new();
     history.send(&["a", "b", "c"]);
-    history.delivered(FIRST, "a", 1).delivered(FIRST, "c", 2);
+    history
+        .delivered(FIRST_RECEIVER, "a", 1)
+        .delivered(FIRST_RECEIVER, "c", 2);
     let gap = Violation::Gap {
         message: key("b"),
         device: device(BOB, 1),
@@ -555,10 +581,10 @@ fn detects_wrong_error_codes() {
     for (code, retryable) in cases {
         let mut history = HistoryBuilder::new();
         history.send(&["a"]).rejected("a", code, retryable);
-        let found = history.check();
+        let violations = history.check();
         assert!(
-            matches!(&found[..], [Violation::WrongError { code: actual, .. }] if actual == code),
-            "{code}: {found:?}"
+            matches!(&violations[..], [Violation::WrongError { code: actual, .. }] if actual == code),
+            "{code}: {violations:?}"
         );
     }
 }
@@ -583,21 +609,23 @@ fn detects_unexpected_receipt() {
         history.receipt("a", status);
         assert_eq!(history.check(), unexpected(status));
     }
-    let mut early = one_delivered_message();
-    early
+    let mut early_receipt = one_delivered_message();
+    early_receipt
         .receipt("a", DeliveryStatus::Delivered)
-        .acked(FIRST, 1);
-    assert_eq!(early.check(), unexpected(DeliveryStatus::Delivered));
+        .acked(FIRST_RECEIVER, 1);
+    assert_eq!(early_receipt.check(), unexpected(DeliveryStatus::Delivered));
 
     let mut not_read = one_delivered_message();
-    not_read.acked(FIRST, 1).receipt("a", DeliveryStatus::Read);
+    not_read
+        .acked(FIRST_RECEIVER, 1)
+        .receipt("a", DeliveryStatus::Read);
     assert_eq!(not_read.check(), unexpected(DeliveryStatus::Read));
 
     let mut acked_in_time = HistoryBuilder::new();
     acked_in_time.send_with_ttl("a", Some(50)).accepted("a", 1);
     acked_in_time
-        .delivered(FIRST, "a", 1)
-        .acked(FIRST, 1)
+        .delivered(FIRST_RECEIVER, "a", 1)
+        .acked(FIRST_RECEIVER, 1)
         .wait_ms(100);
     acked_in_time.receipt("a", DeliveryStatus::Expired);
     assert_eq!(acked_in_time.check(), unexpected(DeliveryStatus::Expired));
@@ -622,21 +650,23 @@ fn ttl_check_allows_for_clock_skew() {
 }
 
 /// A device may miss an entry if another device acked it, the queue was full, and the device was
-/// notified. Each condition is required.
+/// notified. All three conditions are required.
 #[test]
 fn reported_eviction_from_full_queue_is_allowed() {
     let violations = |entries: u64, is_acked: bool, is_notified: bool| {
         let mut history = HistoryBuilder::new();
         history.add(Event::QueueLimit { entries });
         history.send(&["a", "b"]).accepted("a", 1).accepted("b", 2);
-        history.delivered(FIRST, "a", 1).delivered(FIRST, "b", 2);
+        history
+            .delivered(FIRST_RECEIVER, "a", 1)
+            .delivered(FIRST_RECEIVER, "b", 2);
         if is_acked {
-            history.acked(FIRST, 2);
+            history.acked(FIRST_RECEIVER, 2);
         }
         if is_notified {
-            history.skipped(SECOND, 1, 1);
+            history.skipped(SECOND_RECEIVER, 1, 1);
         }
-        history.delivered(SECOND, "b", 2);
+        history.delivered(SECOND_RECEIVER, "b", 2);
         for number in [1, 2] {
             history.add(Event::Drained {
                 device: device(BOB, number),
@@ -644,18 +674,21 @@ fn reported_eviction_from_full_queue_is_allowed() {
         }
         history.check()
     };
-    let early = Violation::RemovedEarly {
+    let violation = Violation::RemovedEarly {
         message: key("a"),
         device: device(BOB, 2),
     };
     assert_eq!(violations(2, true, true), []);
-    assert_eq!(violations(100, true, true), std::slice::from_ref(&early));
-    assert_eq!(violations(2, false, true), std::slice::from_ref(&early));
-    assert!(violations(2, true, false).contains(&early));
+    assert_eq!(
+        violations(100, true, true),
+        std::slice::from_ref(&violation)
+    );
+    assert_eq!(violations(2, false, true), std::slice::from_ref(&violation));
+    assert!(violations(2, true, false).contains(&violation));
 }
 
-/// After a log is rolled back, different entries get the same refs. This is detected from responses
-/// alone, and from deliveries.
+/// After a log is rolled back, different entries get the same refs. This is detected both from
+/// responses alone and from deliveries.
 #[test]
 fn detects_reused_message_ref() {
     let reused = |message, first| Violation::SeqReused {
@@ -670,7 +703,7 @@ fn detects_reused_message_ref() {
 
     let mut delivered = HistoryBuilder::new();
     delivered.send(&["a", "b"]).accepted("a", 1);
-    delivered.delivered(FIRST, "b", 1);
+    delivered.delivered(FIRST_RECEIVER, "b", 1);
     assert!(delivered.check().contains(&reused("b", "a")));
 }
 
@@ -685,11 +718,11 @@ fn detects_missing_receipt() {
         }]
     };
     let mut delivered = one_delivered_message();
-    delivered.acked(FIRST, 1).finish();
+    delivered.acked(FIRST_RECEIVER, 1).finish();
     assert_eq!(delivered.check(), missing(DeliveryStatus::Delivered));
 
     let mut read = one_delivered_message();
-    read.acked(FIRST, 1).read(FIRST, 1);
+    read.acked(FIRST_RECEIVER, 1).read(FIRST_RECEIVER, 1);
     read.receipt("a", DeliveryStatus::Delivered).finish();
     assert_eq!(read.check(), missing(DeliveryStatus::Read));
 
@@ -704,12 +737,15 @@ fn detects_missing_receipt() {
 fn detects_status_regression() {
     let mut history = HistoryBuilder::new();
     history.send_with_ttl("a", Some(1)).accepted("a", 1);
-    history.wait_ms(10).acked(FIRST, 1).read(FIRST, 1);
+    history
+        .wait_ms(10)
+        .acked(FIRST_RECEIVER, 1)
+        .read(FIRST_RECEIVER, 1);
     history
         .receipt("a", DeliveryStatus::Read)
         .receipt("a", DeliveryStatus::Delivered);
     history.receipt("a", DeliveryStatus::Expired);
-    let back = |then| Violation::StatusRegressed {
+    let regression = |then| Violation::StatusRegressed {
         message: key("a"),
         first: DeliveryStatus::Read,
         then,
@@ -718,8 +754,8 @@ fn detects_status_regression() {
     assert_eq!(
         history.check(),
         [
-            back(DeliveryStatus::Delivered),
-            back(DeliveryStatus::Expired)
+            regression(DeliveryStatus::Delivered),
+            regression(DeliveryStatus::Expired)
         ]
     );
 }

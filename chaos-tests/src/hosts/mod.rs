@@ -7,12 +7,12 @@
 //! One `nft` table per host holds the faults for its incoming packets, and is always replaced as a
 //! whole. Connections are reset with `ss -K`, which sends a TCP reset to the peer.
 
-mod delay;
 mod namespace;
 mod nfqueue;
 mod packet_corruption;
+mod packet_delay;
+mod port_forward;
 pub mod probe;
-mod relay;
 pub mod sandbox;
 mod snapshot_corruption;
 
@@ -23,9 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-pub use delay::Delay;
 use namespace::{address, command, command_prefix, run_with_input};
 use nfqueue::{CopyMode, Worker};
+pub use packet_delay::Delay;
 pub use probe::{PACKET_BYTES, ProbeResult};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -94,7 +94,7 @@ impl Hosts {
     /// Fails if a port is in use.
     pub fn expose_admin_ports(&self, cluster: &Cluster) -> Result<()> {
         let mut nodes = cluster.nodes().iter();
-        nodes.try_for_each(|node| relay::open(CLIENTS, node.number(), node.admin_address()))
+        nodes.try_for_each(|node| port_forward::open(CLIENTS, node.number(), node.admin_address()))
     }
 
     /// Exposes a port of the client host on every node's host, also unaffected by network faults.
@@ -102,7 +102,7 @@ impl Hosts {
     /// # Errors
     /// Fails if the port is in use on any host.
     pub fn expose_to_nodes(&self, port: SocketAddr) -> Result<()> {
-        (1..=self.nodes).try_for_each(|k| relay::open(k, CLIENTS, port))
+        (1..=self.nodes).try_for_each(|k| port_forward::open(k, CLIENTS, port))
     }
 
     /// Returns a source address for clients that are not part of the workload.
@@ -111,7 +111,8 @@ impl Hosts {
         IpAddr::V4(namespace::EXTERNAL_ADDRESS)
     }
 
-    /// Returns more such addresses. Nodes treat each one as a separate network.
+    /// Returns additional source addresses for clients outside the workload. Nodes treat each
+    /// address as a separate network.
     #[must_use]
     pub fn network_addresses(&self) -> Vec<IpAddr> {
         namespace::network_addresses().map(IpAddr::V4).collect()
@@ -140,9 +141,9 @@ impl Hosts {
     ///
     /// # Errors
     /// Fails if `nft` fails.
-    pub async fn partition(&mut self, one: &[u16], other: &[u16]) -> Result<()> {
-        for &a in one {
-            for &b in other {
+    pub async fn partition(&mut self, side_a: &[u16], side_b: &[u16]) -> Result<()> {
+        for &a in side_a {
+            for &b in side_b {
                 self.block(a, b).await?;
                 self.block(b, a).await?;
             }
@@ -161,8 +162,8 @@ impl Hosts {
 
     /// Replaces the packet rules of host `k` to match its current faults.
     async fn apply(&self, k: u16) -> Result<()> {
-        let none = IngressFaults::default();
-        let rules = format_rules(self.ingress_faults.get(&k).unwrap_or(&none));
+        let no_faults = IngressFaults::default();
+        let rules = format_rules(self.ingress_faults.get(&k).unwrap_or(&no_faults));
         run_with_input(&mut command(k, &["nft", "-f", "-"]), &rules)
             .await
             .map(drop)
@@ -175,7 +176,7 @@ impl Hosts {
     pub async fn delay(&mut self, k: u16, delay: Delay, seed: u64) -> Result<()> {
         let start = move || {
             Worker::start(k, CopyMode::Header, move |queue, stop| {
-                delay::delay_packets(queue, delay, StdRng::seed_from_u64(seed), stop);
+                packet_delay::delay_packets(queue, delay, StdRng::seed_from_u64(seed), stop);
             })
         };
         self.attach_worker(k, start).await
@@ -194,7 +195,7 @@ impl Hosts {
         self.attach_worker(k, start).await
     }
 
-    /// Starts a worker thread and routes every packet to host `k` through it.
+    /// Starts a worker thread and routes all inbound packets of host `k` through it.
     async fn attach_worker(
         &mut self,
         k: u16,
@@ -229,7 +230,8 @@ impl Hosts {
             self.apply(k).await?;
         }
         for (k, worker) in std::mem::take(&mut self.workers) {
-            // Stop routing packets to the thread first, then let it release the ones that it holds.
+            // Stop routing packets to the thread first, then let it release the packets that it
+            // holds.
             run(k, "iptables-nft -F INPUT").await?;
             tokio::task::spawn_blocking(move || drop(worker)).await?;
         }
@@ -244,8 +246,8 @@ impl Hosts {
     /// # Errors
     /// Fails if `ss` fails.
     pub async fn reset_connections(&self, k: u16) -> Result<usize> {
-        let killed = run(k, &format!("ss -K -H -t dst {}", namespace::NETWORK)).await?;
-        Ok(killed.lines().filter(|line| line.contains("ESTAB")).count())
+        let output = run(k, &format!("ss -K -H -t dst {}", namespace::NETWORK)).await?;
+        Ok(output.lines().filter(|line| line.contains("ESTAB")).count())
     }
 
     /// Sends probe packets of `bytes` bytes from one host to another. Returns those that arrive

@@ -17,20 +17,21 @@ use super::{CLIENTS, sandbox};
 
 /// The subnet of all hosts.
 pub(super) const NETWORK: &str = "10.77.0.0/24";
-/// The host number is the last octet of its address. Clients use the bridge's addresses.
+/// Maximum number of hosts. A host's number is the last octet of its address; clients use the
+/// bridge's addresses.
 const HOSTS_MAX: u16 = 100;
 /// Second address of the client host, for clients that are not part of the workload.
 pub(super) const EXTERNAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 253);
 
 /// Returns client addresses that each count as a separate network.
 pub(super) fn network_addresses() -> impl Iterator<Item = Ipv4Addr> {
-    (201..213).map(|last| Ipv4Addr::new(10, 77, 0, last))
+    (201..213).map(|last_octet| Ipv4Addr::new(10, 77, 0, last_octet))
 }
 
 /// Returns the address of a host.
 pub(super) fn address(k: u16) -> Ipv4Addr {
-    let last = if k == CLIENTS { 254 } else { k as u8 };
-    Ipv4Addr::new(10, 77, 0, last)
+    let last_octet = if k == CLIENTS { 254 } else { k as u8 };
+    Ipv4Addr::new(10, 77, 0, last_octet)
 }
 
 /// Creates the bridge with the client addresses, and a namespace for each node.
@@ -91,12 +92,12 @@ pub(super) fn open_socket<T: Send + 'static>(
     k: u16,
     open: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T> {
-    let opened = thread::spawn(move || -> Result<T> {
+    let result = thread::spawn(move || -> Result<T> {
         enter(k)?;
         Ok(open()?)
     });
-    let opened = opened.join().map_err(|_| anyhow!("the thread panicked"))?;
-    opened.with_context(|| format!("failed to open a socket on host {k}"))
+    let result = result.join().map_err(|_| anyhow!("the thread panicked"))?;
+    result.with_context(|| format!("failed to open a socket on host {k}"))
 }
 
 /// Returns the arguments to prepend to a command so that it runs on host `k`.

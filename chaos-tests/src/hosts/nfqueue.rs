@@ -9,8 +9,8 @@ use nfq::Queue;
 
 use super::namespace;
 
-/// Queue number for the next thread. Numbers are never reused: a node started in the meantime
-/// inherits the socket, so the kernel keeps the number bound.
+/// Queue number for the next thread. Numbers are never reused, because a node that starts while a
+/// queue is open inherits its socket, so the kernel keeps the number bound.
 static NEXT_NUMBER: AtomicU16 = AtomicU16::new(1);
 /// Maximum number of packets in the kernel's queue. Further packets are dropped, as in a congested
 /// router.
@@ -34,7 +34,7 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// Starts the thread on host `k`. `work` must return soon after the flag is set.
+    /// Starts the thread on host `k`. `work` must return soon after the stop flag is set.
     pub(super) fn start(
         k: u16,
         mode: CopyMode,
@@ -43,21 +43,21 @@ impl Worker {
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let stop = Arc::new(AtomicBool::new(false));
         let (ready_tx, ready_rx) = mpsc::channel();
-        let stopped = Arc::clone(&stop);
+        let stop_flag = Arc::clone(&stop);
         let thread = thread::spawn(move || {
-            let opened = open(k, mode, number);
-            let queue = opened.map_err(|error| {
+            let open_result = open(k, mode, number);
+            let queue = open_result.map_err(|error| {
                 // The receiver is dropped only if the caller is gone, in which case the error is
                 // irrelevant.
                 let _ = ready_tx.send(Err(error));
             });
             if let Ok(queue) = queue {
                 let _ = ready_tx.send(Ok(()));
-                work(queue, &stopped);
+                work(queue, &stop_flag);
             }
         });
-        let started = ready_rx.recv();
-        started.map_err(|_| anyhow!("the packet queue thread panicked"))??;
+        let start_result = ready_rx.recv();
+        start_result.map_err(|_| anyhow!("the packet queue thread panicked"))??;
         Ok(Self {
             number,
             stop,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nfq::{Queue, Verdict};
 
-use super::snapshot_corruption::{Corrupted, Corruptor, StreamState};
+use super::snapshot_corruption::{CorruptionOutcome, Corruptor, StreamState};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
 const TCP: u8 = 6;
@@ -24,11 +24,11 @@ pub(super) fn corrupt_snapshots(mut queue: Queue, corruptor: Arc<Corruptor>, sto
         while let Ok(mut packet) = queue.recv() {
             let mut bytes = packet.get_payload().to_vec();
             let outcome = process_packet(&mut bytes, &mut connections, &corruptor);
-            if let Some(Corrupted::FlippedAt(_)) = outcome {
+            if let Some(CorruptionOutcome::FlippedAt(_)) = outcome {
                 packet.set_payload(bytes);
             }
             packet.set_verdict(match outcome {
-                Some(Corrupted::Dropped) => Verdict::Drop,
+                Some(CorruptionOutcome::Dropped) => Verdict::Drop,
                 _ => Verdict::Accept,
             });
             // An error means that the packet was dropped along with its connection.
@@ -42,17 +42,20 @@ fn process_packet(
     packet: &mut [u8],
     connections: &mut BTreeMap<[u8; 8], StreamState>,
     corruptor: &Corruptor,
-) -> Option<Corrupted> {
+) -> Option<CorruptionOutcome> {
     let segment = Segment::parse(packet)?;
     if segment.is_syn {
         connections.remove(&segment.connection);
     }
     let connections = connections.entry(segment.connection).or_default();
-    let outcome = connections.process(&mut packet[segment.data..segment.end], corruptor);
-    if let Some(Corrupted::FlippedAt(offset)) = outcome {
+    let outcome = connections.process(
+        &mut packet[segment.data_offset..segment.end_offset],
+        corruptor,
+    );
+    if let Some(CorruptionOutcome::FlippedAt(offset)) = outcome {
         fix_checksum(
-            &mut packet[segment.header..segment.end],
-            segment.data - segment.header + offset,
+            &mut packet[segment.header_offset..segment.end_offset],
+            segment.data_offset - segment.header_offset + offset,
         );
     }
     outcome
@@ -63,9 +66,9 @@ struct Segment {
     /// Source address and both ports.
     connection: [u8; 8],
     is_syn: bool,
-    header: usize,
-    data: usize,
-    end: usize,
+    header_offset: usize,
+    data_offset: usize,
+    end_offset: usize,
 }
 
 impl Segment {
@@ -83,9 +86,9 @@ impl Segment {
         (data <= end).then_some(Self {
             connection,
             is_syn: *tcp.get(13)? & SYN != 0,
-            header,
-            data,
-            end,
+            header_offset: header,
+            data_offset: data,
+            end_offset: end,
         })
     }
 }

@@ -25,7 +25,7 @@ const BURST_DELAY: Duration = Duration::from_millis(1);
 pub struct ProbeResult {
     /// Number of packets sent.
     pub sent: usize,
-    /// Number and latency of each packet that arrived.
+    /// Sequence number and latency of each packet that arrived.
     pub packets: Vec<(u64, Duration)>,
 }
 
@@ -63,11 +63,11 @@ impl ProbeResult {
     /// Returns the number of packets that arrived after one that was sent later.
     #[must_use]
     pub fn reordered_count(&self) -> usize {
-        let mut latest = 0;
+        let mut highest_number = 0;
         let mut reordered = 0;
         for (number, _) in &self.packets {
-            reordered += usize::from(*number < latest);
-            latest = latest.max(*number);
+            reordered += usize::from(*number < highest_number);
+            highest_number = highest_number.max(*number);
         }
         reordered
     }
@@ -154,9 +154,9 @@ fn record_arrival(
     nonce: u64,
     start: Instant,
 ) {
-    let word = |at: usize| {
+    let word = |offset: usize| {
         let mut bytes = [0; 8];
-        bytes.copy_from_slice(&packet[at..at + 8]);
+        bytes.copy_from_slice(&packet[offset..offset + 8]);
         u64::from_be_bytes(bytes)
     };
     if word(0) == nonce {

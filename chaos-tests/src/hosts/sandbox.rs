@@ -60,7 +60,7 @@ pub fn enter(args: &[OsString]) -> Result<bool> {
         .arg(executable)
         .args(args)
         .env(INSIDE_VARIABLE, &parent_pid)
-        // Stays open until this process exits. The child then reads EOF and exits too.
+        // The pipe stays open until this process exits. The child then reads EOF and exits too.
         .stdin(Stdio::piped())
         .spawn()
         .context("failed to start unshare (Debian package util-linux)")?;

@@ -30,7 +30,7 @@ pub enum CorruptionKind {
     Truncate,
 }
 
-/// Applies one kind of corruption a limited number of times, and counts them.
+/// Applies one kind of corruption a limited number of times, and counts how often it was applied.
 #[derive(Debug)]
 pub struct Corruptor {
     kind: CorruptionKind,
@@ -41,7 +41,7 @@ pub struct Corruptor {
 
 /// The result of corrupting a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Corrupted {
+pub(super) enum CorruptionOutcome {
     /// A bit was flipped in the byte at this offset.
     FlippedAt(usize),
     /// The chunk and everything after it must be dropped.
@@ -67,12 +67,12 @@ impl Corruptor {
     }
 
     fn try_consume(&self) -> bool {
-        let consumed =
-            self.remaining
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
-                    remaining.checked_sub(1)
-                });
-        consumed.is_ok()
+        let result = self
+            .remaining
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
+                remaining.checked_sub(1)
+            });
+        result.is_ok()
     }
 }
 
@@ -81,7 +81,7 @@ impl Corruptor {
 pub(super) struct StreamState {
     head: Vec<u8>,
     is_bulk: bool,
-    /// Whether the head is complete and contains no snapshot request.
+    /// Whether the first `HEAD_BYTES_MAX` bytes have been captured and contain no snapshot request.
     is_other: bool,
     is_truncated: bool,
 }
@@ -94,9 +94,13 @@ impl StreamState {
     }
 
     /// Corrupts the chunk if it belongs to a snapshot.
-    pub(super) fn process(&mut self, chunk: &mut [u8], corruptor: &Corruptor) -> Option<Corrupted> {
+    pub(super) fn process(
+        &mut self,
+        chunk: &mut [u8],
+        corruptor: &Corruptor,
+    ) -> Option<CorruptionOutcome> {
         if self.is_truncated {
-            return Some(Corrupted::Dropped);
+            return Some(CorruptionOutcome::Dropped);
         }
         let is_snapshot = chunk.len() >= CHUNK_BYTES_MIN && self.is_bulk(&corruptor.keys);
         self.capture_head(chunk);
@@ -108,11 +112,11 @@ impl StreamState {
             CorruptionKind::BitFlip => {
                 let middle = chunk.len() / 2;
                 chunk[middle] ^= 1;
-                Corrupted::FlippedAt(middle)
+                CorruptionOutcome::FlippedAt(middle)
             }
             CorruptionKind::Truncate => {
                 self.is_truncated = true;
-                Corrupted::Dropped
+                CorruptionOutcome::Dropped
             }
         })
     }
@@ -191,7 +195,7 @@ mod tests {
         assert_eq!(state.process(&mut chunk, &corruptor), None);
         state.is_bulk = true;
         assert_eq!(state.process(&mut chunk[..10], &corruptor), None);
-        let flipped = Some(Corrupted::FlippedAt(CHUNK_BYTES_MIN));
+        let flipped = Some(CorruptionOutcome::FlippedAt(CHUNK_BYTES_MIN));
         assert_eq!(state.process(&mut chunk, &corruptor), flipped);
         assert_eq!(state.process(&mut chunk, &corruptor), None);
         assert_eq!(chunk.iter().filter(|byte| **byte != 0).count(), 1);
@@ -210,7 +214,7 @@ mod tests {
         for length in [CHUNK_BYTES_MIN, 10] {
             assert_eq!(
                 state.process(&mut chunk[..length], &corruptor),
-                Some(Corrupted::Dropped)
+                Some(CorruptionOutcome::Dropped)
             );
         }
         assert_eq!(StreamState::default().process(&mut chunk, &corruptor), None);

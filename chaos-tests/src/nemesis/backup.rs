@@ -1,8 +1,8 @@
 //! Takes a backup under load while a leader is killed, then restores it as a second cluster that
-//! grows to three and five nodes.
+//! grows to three and then five nodes.
 //!
 //! The workload cannot move to that cluster, because messages sent after the backup would count as
-//! lost. This fault therefore has its own users, whose devices stay offline until they receive from
+//! lost. This fault therefore has its own users, whose devices stay offline until they connect to
 //! the second cluster.
 
 use std::collections::BTreeMap;
@@ -18,10 +18,11 @@ use tokio::time::sleep;
 
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture, HEALTHY_TIMEOUT};
 use crate::backups::Backups;
-use crate::cli;
+use crate::cli_runner;
 use crate::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
 
-/// At this rate, and with the ballast in a queue, copying the snapshots takes several seconds.
+/// A low snapshot rate. Together with the ballast messages in one queue, it makes copying the
+/// snapshots take several seconds.
 const SLOW_RATE: &str = "[raft]\nsnapshot_bytes_per_second = 1048576\n";
 /// The default rate, set explicitly because a reload rejects a file that just omits the setting.
 const DEFAULT_RATE: &str = "[raft]\nsnapshot_bytes_per_second = 33554432\n";
@@ -127,8 +128,8 @@ impl Participants {
 }
 
 async fn send(client: &Client, to: &str, body: Vec<u8>) -> Result<()> {
-    let sent = async { client.send(to, body, SendOptions::default()).await?.await };
-    let response = with_timeout(HEALTHY_TIMEOUT, "a message is accepted", sent).await??;
+    let request = async { client.send(to, body, SendOptions::default()).await?.await };
+    let response = with_timeout(HEALTHY_TIMEOUT, "a message is accepted", request).await??;
     ensure!(response.is_accepted(), "rejected: {:?}", response.error);
     Ok(())
 }
@@ -157,9 +158,9 @@ async fn back_up_with_leader_kill(ctx: &mut FaultContext, backups: &Backups) -> 
                 .map(|log| log.matches("backup").count())
                 .sum::<usize>()
         };
-        let before = backup_count();
+        let initial_count = backup_count();
         poll_until(EFFECT_TIMEOUT, "the backup starts", async || {
-            Ok((backup_count() > before).then_some(()))
+            Ok((backup_count() > initial_count).then_some(()))
         })
         .await?;
         sleep(Duration::from_millis(ctx.rng.random_range(0..500))).await;
@@ -168,7 +169,7 @@ async fn back_up_with_leader_kill(ctx: &mut FaultContext, backups: &Backups) -> 
         ctx.cluster.restart(leader).await
     };
     let ((), output) = futures::try_join!(kill, backups.run(&["backup"], &[]))?;
-    let output = output.expect(cli::OK)?;
+    let output = output.expect(cli_runner::OK)?;
     Ok(format!(
         "{} attempts; {}",
         1 + output.stderr.lines().count(),
@@ -185,7 +186,7 @@ impl CompletedBackup {
         self.backups
             .restore(cluster.local.node(1), &[])
             .await?
-            .expect(cli::OK)?;
+            .expect(cli_runner::OK)?;
         for (nodes, replicas) in [(1..=1, 1), (2..=3, 3), (4..=5, 3)] {
             for k in nodes.clone() {
                 cluster.local.node_mut(k).start()?;
@@ -226,9 +227,9 @@ impl CompletedBackup {
         }
         let mut total = 0;
         for reader in readers {
-            let received =
+            let counts =
                 with_timeout(HEALTHY_TIMEOUT, "all messages", receive(cluster, reader)).await??;
-            for (to, count) in [&reader.user, group].into_iter().zip(received) {
+            for (to, count) in [&reader.user, group].into_iter().zip(counts) {
                 let expected = self.expected_counts[to];
                 ensure!(
                     count >= expected,
@@ -248,7 +249,7 @@ async fn receive(cluster: &TestCluster, reader: &Credentials) -> Result<[usize; 
             .client_options(reader)
             .attach(AttachOptions::default()),
     )?;
-    let (mut entries, mut counts, mut ends) = (client.entries(), [0; 2], 0);
+    let (mut entries, mut counts, mut end_markers) = (client.entries(), [0; 2], 0);
     while let Some(incoming) = entries.next().await {
         client.ack(incoming.cursor());
         let Incoming::Delivery(delivery) = incoming else {
@@ -256,8 +257,8 @@ async fn receive(cluster: &TestCluster, reader: &Credentials) -> Result<[usize; 
         };
         let count = &mut counts[usize::from(!delivery.envelope.group.is_empty())];
         match String::from_utf8_lossy(&delivery.envelope.body) {
-            body if body == END_MARKER && ends == 1 => return Ok(counts),
-            body if body == END_MARKER => ends += 1,
+            body if body == END_MARKER && end_markers == 1 => return Ok(counts),
+            body if body == END_MARKER => end_markers += 1,
             body if body == count.to_string() => *count += 1,
             body => bail!("{} received message {body}, expected {count}", reader.user),
         }
@@ -277,22 +278,22 @@ impl Fault for BackupRestore {
                 Participants::add(ctx).await?,
                 Backups::create(&ctx.cluster).await?,
             );
-            let (servers, (stop, stopped)) = (ctx.cluster.servers(), watch::channel(false));
+            let (servers, (stop, stop_rx)) = (ctx.cluster.servers(), watch::channel(false));
             let backup = async {
                 sleep(100 * SEND_INTERVAL).await;
                 let summary = back_up_with_leader_kill(ctx, &backups).await;
                 stop.send_replace(true);
                 summary
             };
-            let (accepted, summary) =
-                futures::try_join!(participants.send_until_stopped(&servers, stopped), backup)?;
+            let (accept_times, summary) =
+                futures::try_join!(participants.send_until_stopped(&servers, stop_rx), backup)?;
             eprintln!("  {summary}");
             let backup_ms = ctx.cluster.admin()?.status().await?.backup_ms;
-            let before =
+            let count_before_backup =
                 |times: Vec<u64>| times.partition_point(|at_ms| at_ms + CLOCK_SKEW_MS < backup_ms);
-            let expected_counts: BTreeMap<_, _> = accepted
+            let expected_counts: BTreeMap<_, _> = accept_times
                 .into_iter()
-                .map(|(to, times)| (to, before(times)))
+                .map(|(to, times)| (to, count_before_backup(times)))
                 .collect();
             ensure!(
                 expected_counts.values().all(|count| *count > 0),

@@ -57,27 +57,27 @@ impl ConcurrentFaults {
 
     fn choose(&mut self, ctx: &mut FaultContext) -> Vec<CombinableFault> {
         let minority = ctx.minority();
-        let mut chosen: Vec<CombinableFault> = Vec::new();
-        while chosen.len() < self.count {
+        let mut chosen_faults: Vec<CombinableFault> = Vec::new();
+        while chosen_faults.len() < self.count {
             let is_compatible = |candidate: &&CombinableFault| {
-                let nodes_down: u16 = chosen.iter().map(|other| other.nodes_down).sum();
+                let nodes_down: u16 = chosen_faults.iter().map(|other| other.nodes_down).sum();
                 nodes_down + candidate.nodes_down <= minority
-                    && chosen.iter().all(|other| {
+                    && chosen_faults.iter().all(|other| {
                         other.name != candidate.name
                             && (candidate.resource == Resource::Nodes
                                 || candidate.resource != other.resource)
                     })
             };
-            let eligible: Vec<&CombinableFault> =
+            let eligible_faults: Vec<&CombinableFault> =
                 self.candidates.iter().filter(is_compatible).collect();
-            let Some(last) = eligible.len().checked_sub(1) else {
+            let Some(last) = eligible_faults.len().checked_sub(1) else {
                 break;
             };
-            chosen.push(*eligible[ctx.rng.random_range(0..=last)]);
+            chosen_faults.push(*eligible_faults[ctx.rng.random_range(0..=last)]);
         }
         // Inject disk corruption first, before another fault can target its node.
-        chosen.sort_by_key(|candidate| candidate.resource != Resource::Disk);
-        chosen
+        chosen_faults.sort_by_key(|candidate| candidate.resource != Resource::Disk);
+        chosen_faults
     }
 }
 
@@ -97,14 +97,14 @@ impl Fault for ConcurrentFaults {
         Box::pin(async move {
             for candidate in self.choose(ctx) {
                 let mut fault = (candidate.build)();
-                let injected = async {
+                let injection = async {
                     fault.inject(ctx).await?;
                     fault.verify(ctx).await
                 };
-                let verified = injected.await;
+                let result = injection.await;
                 ctx.faulted.extend(fault.targets());
                 self.faults.push((candidate.name, fault));
-                let evidence = verified.map_err(|error| error.context(candidate.name))?;
+                let evidence = result.map_err(|error| error.context(candidate.name))?;
                 self.evidence
                     .push(format!("{}: {evidence}", candidate.name));
             }
@@ -122,25 +122,25 @@ impl Fault for ConcurrentFaults {
 
     fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
-            let mut done = true;
+            let mut is_done = true;
             for (name, fault) in &mut self.faults {
-                let advanced = fault.advance(ctx).await;
-                done &= advanced.map_err(|error| error.context(*name))?;
+                let result = fault.advance(ctx).await;
+                is_done &= result.map_err(|error| error.context(*name))?;
             }
-            Ok(done)
+            Ok(is_done)
         })
     }
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             // Heal every fault, even if healing one of them fails.
-            let mut healed = Ok(());
+            let mut heal_result = Ok(());
             while let Some((name, mut fault)) = self.faults.pop() {
                 let result = fault.heal(ctx).await;
-                healed = healed.and(result.map_err(|error| error.context(name)));
+                heal_result = heal_result.and(result.map_err(|error| error.context(name)));
             }
             ctx.faulted.clear();
-            healed
+            heal_result
         })
     }
 }

@@ -16,7 +16,7 @@ use crate::test_cluster::{TestCluster, poll_until};
 
 /// Open file limit for each node: the usual system default.
 const NODE_FILE_LIMIT: &str = "--nofile=1024:1024";
-/// Number of connections held open to each node, which exceeds what it accepts.
+/// Number of connections held open to each node, which is more than a node accepts.
 const HELD_CONNECTIONS: usize = 1_100;
 /// Delay between new connections to a node once `HELD_CONNECTIONS` are open.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
@@ -61,7 +61,7 @@ impl Fault for ConnectionFlood {
             for k in 1..=ctx.nodes() {
                 let description =
                     format!("node {k} reaches its connection limit and closes connections");
-                let full = poll_until(EFFECT_TIMEOUT, &description, async || {
+                let limit_reached = poll_until(EFFECT_TIMEOUT, &description, async || {
                     // The metrics port must stay responsive throughout.
                     let metric = async |name| {
                         ctx.cluster
@@ -73,7 +73,7 @@ impl Fault for ConnectionFlood {
                     let closed = metric(CLOSED_METRIC).await?;
                     Ok((open >= limit && closed > 0.0).then_some((open, closed)))
                 });
-                let (open, closed) = full.await?;
+                let (open, closed) = limit_reached.await?;
                 evidence.push(format!(
                     "node {k} has {open} open connections and has closed {closed}"
                 ));
@@ -97,14 +97,14 @@ impl Fault for ConnectionFlood {
 
 /// Opens connections until aborted. Closes the oldest when more than `HELD_CONNECTIONS` are open.
 async fn flood(from: IpAddr, to: SocketAddr) {
-    let mut held = VecDeque::new();
+    let mut connections = VecDeque::new();
     loop {
         // A busy node refuses some connections.
         if let Ok(Ok(connection)) = timeout(CONNECT_TIMEOUT, connect(from, to)).await {
-            held.push_back(connection);
+            connections.push_back(connection);
         }
-        if held.len() > HELD_CONNECTIONS {
-            held.pop_front();
+        if connections.len() > HELD_CONNECTIONS {
+            connections.pop_front();
             sleep(CONNECT_INTERVAL).await;
         }
     }

@@ -16,8 +16,8 @@ use crate::test_cluster::{TestCluster, with_timeout};
 /// Size of a node's disk image, a sparse file.
 const SIZE_BYTES: u64 = 1 << 30;
 /// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` on each given directory. A single
-/// process handles all of them, so they stop within microseconds of each other. Written in Perl,
-/// which every Debian system has, because an ioctl would require unsafe Rust.
+/// process handles all directories, so the file systems stop within microseconds of each other.
+/// Written in Perl, which every Debian system has, because an ioctl would require unsafe Rust.
 const SHUTDOWN_SCRIPT: &str = r#"
     my @open = map { open(my $d, "<", $_) or die "$_: $!"; $d } @ARGV;
     my $flag = pack("L", 2);
@@ -28,8 +28,8 @@ pub(super) const CANARY: &str = "canary";
 const CANARY_BYTES: usize = 1 << 16;
 /// Size of a probe file, too large to fit on a full disk.
 const PROBE_BYTES: usize = 1 << 20;
-/// Number of times that a disk is refilled before the fault fails. The node may free space in
-/// between.
+/// Maximum number of attempts to fill a disk before the fault fails. The node may free space
+/// between attempts.
 const FILL_ATTEMPTS: usize = 5;
 const FILLER: &str = "filler";
 
@@ -96,7 +96,7 @@ pub(super) async fn run(command: &mut Command) -> Result<()> {
 /// Power loss on one node, or on all nodes simultaneously.
 #[derive(Debug)]
 pub struct PowerLoss {
-    all: bool,
+    is_cluster_wide: bool,
     nodes: Vec<u16>,
 }
 
@@ -105,16 +105,16 @@ impl PowerLoss {
     #[must_use]
     pub fn one() -> Self {
         Self {
-            all: false,
+            is_cluster_wide: false,
             nodes: Vec::new(),
         }
     }
 
     /// Cuts power to all nodes.
     #[must_use]
-    pub fn all() -> Self {
+    pub fn is_cluster_wide() -> Self {
         Self {
-            all: true,
+            is_cluster_wide: true,
             nodes: Vec::new(),
         }
     }
@@ -122,12 +122,16 @@ impl PowerLoss {
 
 impl Fault for PowerLoss {
     fn description(&self) -> String {
-        let scope = if self.all { "all nodes" } else { "one node" };
+        let scope = if self.is_cluster_wide {
+            "all nodes"
+        } else {
+            "one node"
+        };
         format!("power loss on {scope}")
     }
 
     fn keeps_majority(&self) -> bool {
-        !self.all
+        !self.is_cluster_wide
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -136,7 +140,7 @@ impl Fault for PowerLoss {
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let count = if self.all { ctx.nodes() } else { 1 };
+            let count = if self.is_cluster_wide { ctx.nodes() } else { 1 };
             self.nodes = ctx.random_nodes(count);
             ctx.cluster
                 .record_fault(format!("power loss on nodes {:?}", self.nodes));
@@ -217,9 +221,9 @@ impl Fault for DiskFull {
             let directory = ctx.cluster.local.node(self.node).data_dir();
             let (probe, filler) = (directory.join(CANARY), directory.join(FILLER));
             for _ in 0..FILL_ATTEMPTS {
-                let written = fs::write(&probe, vec![b'c'; PROBE_BYTES]);
+                let write_result = fs::write(&probe, vec![b'c'; PROBE_BYTES]);
                 let _ = fs::remove_file(&probe);
-                if let Err(error) = written {
+                if let Err(error) = write_result {
                     return Ok(format!(
                         "writing a probe file on node {} failed: {error}",
                         self.node
@@ -297,8 +301,8 @@ impl Fault for ReadOnlyDisk {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let node = ctx.cluster.local.node_mut(self.node);
-            let written = fs::write(node.data_dir().join(CANARY), b"c");
-            let Err(error) = written else {
+            let write_result = fs::write(node.data_dir().join(CANARY), b"c");
+            let Err(error) = write_result else {
                 bail!("the disk of node {} still accepts writes", self.node);
             };
             let exit = with_timeout(

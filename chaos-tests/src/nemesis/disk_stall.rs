@@ -22,9 +22,9 @@ const STALL_DURATION: Duration = Duration::from_millis(500);
 /// `SLOW_THAWED_TIME`.
 const SLOW_FROZEN_TIME: Duration = Duration::from_millis(60);
 const SLOW_THAWED_TIME: Duration = Duration::from_millis(10);
-/// Alternates `FIFREEZE` and `FITHAW` until its stdin closes. That also happens if the test
+/// Alternates `FIFREEZE` and `FITHAW` until its stdin closes. Stdin also closes if the test
 /// crashes, so no disk stays frozen. A single process does all the work, because on a busy machine
-/// spawning one per call takes longer than `SLOW_THAWED_TIME`.
+/// spawning a process per call takes longer than `SLOW_THAWED_TIME`.
 const SLOW_SCRIPT: &str = r#"
     my ($directory, $pause, $moment) = @ARGV;
     open(my $d, "<", $directory) or die "$directory: $!";
@@ -42,17 +42,17 @@ const SLOW_SCRIPT: &str = r#"
 /// latency.
 const SLOW_PROBES: usize = 15;
 const SLOW_MEDIAN_INCREASE: Duration = Duration::from_millis(10);
-/// Delay between those writes, so that they do not all hit the same phase of the freeze cycle.
+/// Delay between probe writes, so that they do not all hit the same phase of the freeze cycle.
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(23);
 
 /// The pattern in which a disk stops responding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StallMode {
-    /// Until it is healed.
+    /// The disk hangs until it is healed.
     Hang,
-    /// For 500 ms, repeatedly.
+    /// The disk repeatedly stalls for 500 ms.
     Intermittent,
-    /// Most of the time.
+    /// The disk is frozen most of the time.
     Slow,
 }
 
@@ -62,8 +62,8 @@ pub struct DiskStall {
     mode: StallMode,
     node: u16,
     probe: Option<Child>,
-    /// Directory of the frozen disk. A process that accesses it cannot even be killed, so the disk
-    /// must be thawed no matter how the run ends.
+    /// Mount point of the frozen disk. A process that accesses a frozen disk cannot even be killed,
+    /// so the disk must be thawed no matter how the run ends.
     frozen_dir: Option<PathBuf>,
     freezer: Option<Child>,
     /// Median latency of a synced write before the fault.
@@ -103,16 +103,16 @@ impl DiskStall {
     /// Freezes the disk for [`STALL_DURATION`] and checks that a write blocks until the thaw.
     async fn stall(&self, ctx: &FaultContext) -> Result<()> {
         self.freeze(ctx, "--freeze").await?;
-        let written = self.spawn_write(ctx);
+        let writer = self.spawn_write(ctx);
         sleep(STALL_DURATION).await;
-        let exit = written.map(|mut written| (written.try_wait(), written));
+        let exit = writer.map(|mut writer| (writer.try_wait(), writer));
         self.freeze(ctx, "--unfreeze").await?;
-        let (early_exit, mut written) = exit?;
+        let (early_exit, mut writer) = exit?;
         ensure!(early_exit?.is_none(), "a write completed on a frozen disk");
         let status = with_timeout(
             EFFECT_TIMEOUT,
             "the completion of a write after a stall",
-            written.wait(),
+            writer.wait(),
         )
         .await??;
         ensure!(status.success(), "a write failed after a stall: {status}");
@@ -122,7 +122,7 @@ impl DiskStall {
     /// Returns the median and maximum latency of synced writes.
     async fn measure(&self, ctx: &FaultContext) -> Result<(Duration, Duration)> {
         let canary = self.canary_path(ctx);
-        let measured = tokio::task::spawn_blocking(move || -> Result<Vec<Duration>> {
+        let measurement = tokio::task::spawn_blocking(move || -> Result<Vec<Duration>> {
             let mut latencies = Vec::new();
             for _ in 0..SLOW_PROBES {
                 let start = std::time::Instant::now();
@@ -134,7 +134,7 @@ impl DiskStall {
             }
             Ok(latencies)
         });
-        let mut latencies = measured.await??;
+        let mut latencies = measurement.await??;
         latencies.sort_unstable();
         Ok((
             latencies[latencies.len() / 2],
@@ -188,14 +188,15 @@ impl Fault for DiskStall {
                 }
                 StallMode::Slow => {
                     self.baseline_latency = self.measure(ctx).await?.0;
-                    let mut slow = Command::new("perl");
-                    slow.args(["-e", SLOW_SCRIPT])
+                    let mut freezer = Command::new("perl");
+                    freezer
+                        .args(["-e", SLOW_SCRIPT])
                         .arg(ctx.cluster.local.node(self.node).data_dir())
                         .args(
                             [SLOW_FROZEN_TIME, SLOW_THAWED_TIME]
                                 .map(|time| time.as_secs_f64().to_string()),
                         );
-                    self.freezer = Some(slow.stdin(Stdio::piped()).spawn()?);
+                    self.freezer = Some(freezer.stdin(Stdio::piped()).spawn()?);
                 }
             }
             Ok(())
@@ -236,12 +237,12 @@ impl Fault for DiskStall {
         Box::pin(async move {
             ctx.cluster
                 .record_fault(format!("disk of node {} responds again", self.node));
-            if let Some(mut slow) = self.freezer.take() {
-                drop(slow.stdin.take());
+            if let Some(mut freezer) = self.freezer.take() {
+                drop(freezer.stdin.take());
                 let exit = with_timeout(
                     EFFECT_TIMEOUT,
                     "the end of the process that freezes the disk",
-                    slow.wait(),
+                    freezer.wait(),
                 )
                 .await??;
                 ensure!(

@@ -36,12 +36,12 @@ impl DiskWipe {
 
     /// Moves the contents of one directory to another.
     fn move_all(from: &Path, to: &Path) -> Result<()> {
-        let moved = std::process::Command::new("cp")
+        let status = std::process::Command::new("cp")
             .arg("-a")
             .arg(from.join("."))
             .arg(to)
             .status()?;
-        ensure!(moved.success(), "failed to copy {}", from.display());
+        ensure!(status.success(), "failed to copy {}", from.display());
         for entry in fs::read_dir(from)? {
             let path = entry?.path();
             if path.is_dir() {
@@ -93,7 +93,7 @@ impl Fault for DiskWipe {
                         "the wiped node reports that it is ready"
                     );
                     let reason = response.body.trim().to_owned();
-                    // Every node responds with this while it starts up.
+                    // Every node reports that it is starting during startup, so ignore that reason.
                     Ok(Some(reason)
                         .filter(|reason| !reason.is_empty() && !reason.contains("is starting")))
                 },

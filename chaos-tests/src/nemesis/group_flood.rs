@@ -16,7 +16,8 @@ const GROUPS: usize = 3;
 /// Number of members without an account in each group.
 const UNREGISTERED_MEMBERS: u32 = 400;
 const BODY_BYTES: usize = 16 << 10;
-/// The client allows at most 1,024 messages in flight, so the groups must have accepted the rest.
+/// Number of sent messages that proves that the flood has an effect. The client allows at most
+/// 1,024 messages in flight, so the groups must have accepted the rest.
 const SENT_MIN: u64 = 3_000;
 
 /// Floods groups in which almost no member has an account. Rate limits are disabled on the nodes
@@ -25,7 +26,7 @@ const SENT_MIN: u64 = 3_000;
 #[derive(Debug, Default)]
 pub struct GroupFlood {
     flood: JoinSet<()>,
-    sent: Arc<AtomicU64>,
+    sent_count: Arc<AtomicU64>,
 }
 
 impl Fault for GroupFlood {
@@ -45,13 +46,15 @@ impl Fault for GroupFlood {
             let owner = accounts.login(&attacker)?;
             let mut groups = Vec::new();
             for _ in 0..GROUPS {
-                let unregistered =
+                let unregistered_numbers =
                     (0..UNREGISTERED_MEMBERS).map(|n| format!("+4916{}", number + n));
-                let members = unregistered.chain([listener.user.clone()]).collect();
+                let members = unregistered_numbers
+                    .chain([listener.user.clone()])
+                    .collect();
                 groups.push(owner.create_group("Crowd", members).await?.group);
             }
             let client = Client::connect(cluster.client_options(&attacker))?;
-            let count = Arc::clone(&self.sent);
+            let count = Arc::clone(&self.sent_count);
             self.flood.spawn(async move {
                 for group in groups.iter().cycle() {
                     let body = vec![b'x'; BODY_BYTES];
@@ -69,7 +72,7 @@ impl Fault for GroupFlood {
     fn verify<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             poll_until(EFFECT_TIMEOUT, "the groups accept the flood", async || {
-                let sent = self.sent.load(Ordering::Relaxed);
+                let sent = self.sent_count.load(Ordering::Relaxed);
                 Ok((sent >= SENT_MIN).then(|| format!("{sent} messages were sent")))
             })
             .await

@@ -1,5 +1,5 @@
-//! Takes down half of the nodes in a cluster where each shard is on only some nodes, so some shards
-//! keep their majority.
+//! Takes down half of the nodes in a cluster in which each shard is replicated on a subset of the
+//! nodes, so some shards keep their majority.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use rand::Rng as _;
 use roost_client::Credentials;
 
-use super::clock::ClockSkew;
+use super::clock_skew::ClockSkew;
 use super::{Fault, FaultContext, FaultFuture};
 use crate::history::Event;
 use crate::recording_client::{RecordingClient, record_drained};
@@ -26,7 +26,7 @@ const RESTART_SKEW: ClockSkew = ClockSkew {
 /// with the same skew.
 #[derive(Debug, Default)]
 pub struct HalfDown {
-    alive: Vec<u16>,
+    live_nodes: Vec<u16>,
     /// One user for each shard that still has a majority.
     users: Vec<Credentials>,
     is_served: bool,
@@ -34,11 +34,11 @@ pub struct HalfDown {
 
 impl HalfDown {
     async fn add_users(&mut self, ctx: &mut FaultContext) -> Result<()> {
-        let alive: BTreeSet<u16> = self.alive.iter().copied().collect();
+        let live_nodes: BTreeSet<u16> = self.live_nodes.iter().copied().collect();
         let first: u32 = ctx.rng.random_range(0..1_000_000);
         let holders = ctx.cluster.replica_nodes().await?;
         for (shard, nodes) in &holders {
-            if 2 * nodes.intersection(&alive).count() > nodes.len() {
+            if 2 * nodes.intersection(&live_nodes).count() > nodes.len() {
                 let mut names = (first..).map(|number| format!("+1556{number:07}"));
                 let user = names.find(|user| ctx.cluster.shard_of(user) == *shard);
                 let user = user.context("no user id maps to the shard")?;
@@ -48,7 +48,7 @@ impl HalfDown {
         }
         ensure!(
             (1..holders.len()).contains(&self.users.len()),
-            "{} of {} shards have a majority among nodes {alive:?}",
+            "{} of {} shards have a majority among nodes {live_nodes:?}",
             self.users.len(),
             holders.len()
         );
@@ -67,9 +67,10 @@ impl HalfDown {
 async fn send_to_self(ctx: &FaultContext, servers: &Servers, user: &Credentials) -> Result<()> {
     let client = RecordingClient::listen(&ctx.cluster.history, servers.options(user), None)?;
     let bodies = [b"half".to_vec()];
-    let sent = client.send_all(&user.user, "half", &bodies, RECOVERY_TIMEOUT);
+    let request = client.send_all(&user.user, "half", &bodies, RECOVERY_TIMEOUT);
     let shard = ctx.cluster.shard_of(&user.user);
-    sent.await
+    request
+        .await
         .with_context(|| format!("shard {shard} has a majority but is not serving"))?;
     let deliveries = client.receive(1, RECOVERY_TIMEOUT).await?;
     client.ack(deliveries[0].cursor(), RECOVERY_TIMEOUT).await?;
@@ -90,28 +91,28 @@ impl Fault for HalfDown {
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.alive = ctx.random_nodes(ctx.nodes() / 2);
+            self.live_nodes = ctx.random_nodes(ctx.nodes() / 2);
             self.add_users(ctx).await?;
-            let description = format!("kill -9 of all; nodes {:?} start again", self.alive);
+            let description = format!("kill -9 of all; nodes {:?} start again", self.live_nodes);
             ctx.cluster.record_fault(description);
             ctx.cluster.history.record(Event::ClockSkew {
                 up_to_ms: RESTART_SKEW.offset_seconds.unsigned_abs() * 1_000,
             });
             ctx.cluster.local.kill_all().await?;
-            self.start(ctx, &self.alive)
+            self.start(ctx, &self.live_nodes)
         })
     }
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let dead = ctx.members_except(&self.alive);
-            for k in &dead {
+            let dead_nodes = ctx.members_except(&self.live_nodes);
+            for k in &dead_nodes {
                 let response = ctx.cluster.local.node(*k).get("/healthz").await;
                 ensure!(response.is_err(), "node {k} still responds");
             }
-            let served = self.users.len();
+            let served_shards = self.users.len();
             Ok(format!(
-                "nodes {dead:?} are down; {served} shards have a majority"
+                "nodes {dead_nodes:?} are down; {served_shards} shards have a majority"
             ))
         })
     }
@@ -119,9 +120,9 @@ impl Fault for HalfDown {
     fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
             if !self.is_served {
-                let alive = ctx.cluster.servers().only(&self.alive);
+                let live_servers = ctx.cluster.servers().only(&self.live_nodes);
                 let users = self.users.iter();
-                try_join_all(users.map(|user| send_to_self(ctx, &alive, user))).await?;
+                try_join_all(users.map(|user| send_to_self(ctx, &live_servers, user))).await?;
                 self.is_served = true;
             }
             Ok(true)
@@ -130,8 +131,8 @@ impl Fault for HalfDown {
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let dead = ctx.members_except(&self.alive);
-            self.start(ctx, &dead)
+            let dead_nodes = ctx.members_except(&self.live_nodes);
+            self.start(ctx, &dead_nodes)
         })
     }
 }

@@ -1,9 +1,9 @@
-//! Three cases in which other servers lose acknowledged messages: all messages are accepted, and
-//! then a node dies.
+//! Three cases in which other chat servers lose acknowledged messages: all messages are accepted,
+//! and then a node dies.
 //!
-//! Those servers hold a session's unacked messages in the memory of its node, or respond to the
-//! sender before the message is on disk. Each case adds a sender and a recipient to the workload,
-//! in the same history.
+//! Those servers hold a session's unacked messages in the memory of the session's node, or respond
+//! to the sender before the message is on disk. Each case adds a sender and a recipient to the
+//! workload and records their events in the same history.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use crate::test_cluster::with_timeout;
 
 /// Timeout for each step of a case.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for the remaining messages after the nodes restart, including their recovery.
+/// Timeout for the remaining messages to arrive after the nodes restart, including the time that
+/// the nodes need to recover.
 const HEAL_TIMEOUT: Duration = Duration::from_secs(180);
 /// Number of messages delivered before the link is partitioned.
 const MESSAGES_BEFORE_PARTITION: usize = 100;
@@ -97,8 +98,8 @@ impl KnownLossCase {
             }
             anyhow::Ok(())
         };
-        let received = with_timeout(timeout, &format!("{count} entries"), receive).await;
-        received.with_context(|| format!("{} arrived", self.received.len()))?
+        let result = with_timeout(timeout, &format!("{count} entries"), receive).await;
+        result.with_context(|| format!("{} arrived", self.received.len()))?
     }
 
     async fn run(&mut self, ctx: &mut FaultContext) -> Result<()> {
@@ -109,11 +110,12 @@ impl KnownLossCase {
         self.recipient = Some(recipient.clone());
         self.node = ctx.random_node();
         // The sender uses the other nodes, so that it gets a response for every message.
-        let others = ctx
+        let other_servers = ctx
             .cluster
             .servers()
             .only(&ctx.members_except(&[self.node]));
-        let sender = RecordingClient::connect(&ctx.cluster.history, others.options(&sender))?;
+        let sender =
+            RecordingClient::connect(&ctx.cluster.history, other_servers.options(&sender))?;
         let bodies = vec![vec![7; BODY_BYTES]; self.case.message_count()];
         match self.case {
             LossCase::ReceiverKilled => {
@@ -194,15 +196,16 @@ impl Fault for KnownLossCase {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let dead = self.killed_nodes(ctx);
-            for k in &dead {
+            let dead_nodes = self.killed_nodes(ctx);
+            for k in &dead_nodes {
                 let node = ctx.cluster.local.node_mut(*k);
                 ensure!(!node.is_running(), "node {k} is still running");
             }
             let (received, total) = (self.received.len(), self.case.message_count());
             ensure!(received < total, "all messages arrived before the kill");
             Ok(format!(
-                "{total} messages accepted, {received} received when nodes {dead:?} were killed"
+                "{total} messages accepted, {received} received when nodes {dead_nodes:?} were \
+                 killed"
             ))
         })
     }
@@ -210,20 +213,20 @@ impl Fault for KnownLossCase {
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ctx.hosts.heal().await?;
-            let dead = self.killed_nodes(ctx);
-            ctx.start(&dead)?;
+            let dead_nodes = self.killed_nodes(ctx);
+            ctx.start(&dead_nodes)?;
             let recipient = self.recipient.take().context("no recipient was created")?;
             let options = ctx.cluster.servers().options(&recipient);
             let listener = RecordingClient::listen(&ctx.cluster.history, options, None)?;
-            let received = self.receive(&listener, self.case.message_count(), HEAL_TIMEOUT);
-            let received = received.await;
-            if let (Ok(()), Some(last)) = (&received, self.received.last()) {
+            let result = self.receive(&listener, self.case.message_count(), HEAL_TIMEOUT);
+            let result = result.await;
+            if let (Ok(()), Some(last)) = (&result, self.received.last()) {
                 listener.ack(*last, STEP_TIMEOUT).await?;
             }
             listener.close().await;
             // Messages that have not arrived by now are lost.
             record_drained(&ctx.cluster.history, &recipient);
-            received?;
+            result?;
             ctx.cluster.wait_queued(&recipient.user, 0).await
         })
     }

@@ -1,8 +1,9 @@
 //! Membership changes under load: nodes join, leave, lose their disks or their zone, and change
 //! addresses.
 //!
-//! Each change is disrupted: another node is killed in the middle of it or, if a node is already
-//! down, has its connections reset. The cluster is bootstrapped in a [race](super::bootstrap).
+//! Each change is disrupted: another node is killed in the middle of the change or, if a node is
+//! already down, has its connections reset. The cluster is bootstrapped in a
+//! [race](super::bootstrap_kills).
 
 use std::fs;
 use std::path::PathBuf;
@@ -31,7 +32,8 @@ const CATCH_UP_DELAY: Duration = Duration::from_secs(2);
 /// Offset from a node's default peer port to its new one.
 const PORT_OFFSET: u16 = 1_000;
 
-/// Settings for all nodes: an empty disk replaces that of an unresponsive node after 3 s.
+/// Settings for all nodes: a node that restarts on an empty disk replaces its unresponsive former
+/// identity after 3 s.
 pub const SETTINGS: &str = "[cluster]\nreplace_after_ms = 3000\n";
 
 /// Assigns each node to a zone.
@@ -50,19 +52,19 @@ fn zone_config(k: u16) -> String {
 pub enum Change {
     /// Two nodes with empty disks join concurrently.
     Join,
-    /// Like `Join`, but one of them loses its disk while replicas move to it.
+    /// Like `Join`, but one of the new nodes loses its disk while replicas move to it.
     JoinAndLoseDisk,
     /// A node leaves, and its process stops.
     Remove,
     /// A node dies permanently, and an administrator declares it lost.
     Replace,
-    /// A node restarts on an empty disk and replaces its former self.
+    /// A node restarts on an empty disk and replaces its former identity.
     LostVolume,
     /// Two of a shard's three nodes restart on empty disks because their volumes are not mounted.
-    /// Then the volumes return.
+    /// The volumes are then mounted again.
     Unmounted,
     /// Two of a shard's three nodes lose their disks, and an administrator recovers the shard from
-    /// the third. Then they rejoin.
+    /// the third node. The two nodes then rejoin.
     ShardRecovery,
     /// All nodes in a zone are killed.
     ZoneLost,
@@ -80,7 +82,7 @@ pub struct MembershipChange {
     id: String,
     /// The node's peer port after [`Change::AddressChange`].
     port: u16,
-    is_disturbed: bool,
+    is_disrupted: bool,
 }
 
 impl MembershipChange {
@@ -92,7 +94,7 @@ impl MembershipChange {
             nodes: Vec::new(),
             id: String::new(),
             port: 0,
-            is_disturbed: false,
+            is_disrupted: false,
         }
     }
 
@@ -101,24 +103,25 @@ impl MembershipChange {
         let hosts = 1..=ctx.nodes();
         let is_new =
             |k: &u16| !ctx.members.contains(k) && !ctx.cluster.local.node(*k).data_dir().exists();
-        let new: Vec<u16> = hosts.filter(is_new).take(count).collect();
-        ensure!(!new.is_empty(), "every host has already run a node");
-        for k in &new {
+        let new_nodes: Vec<u16> = hosts.filter(is_new).take(count).collect();
+        ensure!(!new_nodes.is_empty(), "every host has already run a node");
+        for k in &new_nodes {
             ctx.cluster.record_fault(format!("node {k} joins"));
             ctx.cluster.local.node_mut(*k).start()?;
             ctx.members.push(*k);
         }
-        Ok(new)
+        Ok(new_nodes)
     }
 
-    /// Adds a node if needed: one can leave only if there are more nodes than replicas per shard.
+    /// Adds a node if needed, because a node can leave only if there are more nodes than replicas
+    /// per shard.
     async fn ensure_spare_node(ctx: &mut FaultContext) -> Result<()> {
         if ctx.members.len() > ctx.replicas {
             return Ok(());
         }
-        let new = Self::join(ctx, 1)?;
+        let new_nodes = Self::join(ctx, 1)?;
         poll_until(PLACEMENT_TIMEOUT, "a spare node has replicas", async || {
-            Ok(Self::is_settled(ctx, &new).await?.then_some(()))
+            Ok(Self::is_settled(ctx, &new_nodes).await?.then_some(()))
         })
         .await
     }
@@ -135,7 +138,7 @@ impl MembershipChange {
     }
 
     /// Finds two nodes that hold two of the three replicas of a user shard. The meta shard keeps
-    /// its majority, so it would be able to give up on their disks.
+    /// its majority without them, so it would still be able to declare their disks lost.
     async fn find_shard_majority(ctx: &FaultContext) -> Result<Vec<u16>> {
         let status = ctx.cluster.admin()?.status().await?;
         let is_on = |shard: &Shard, k: u16| {
@@ -147,8 +150,8 @@ impl MembershipChange {
         };
         let (meta, shards) = status.shards.split_last().context("there are no shards")?;
         let pairs = ctx.members.iter().flat_map(|a| {
-            let others = ctx.members.iter().filter(move |b| *b > a);
-            others.map(move |b| (*a, *b))
+            let other_nodes = ctx.members.iter().filter(move |b| *b > a);
+            other_nodes.map(move |b| (*a, *b))
         });
         let mut pairs = pairs.filter(|(a, b)| !(is_on(meta, *a) && is_on(meta, *b)));
         let pair = pairs.find(|(a, b)| {
@@ -185,14 +188,14 @@ impl MembershipChange {
         let names = nodes
             .iter()
             .map(|k| ctx.cluster.local.node(*k).name().to_owned());
-        let lost: Vec<String> = names.collect();
+        let lost_nodes: Vec<String> = names.collect();
         for shard in shards {
             ctx.cluster
                 .record_fault(format!("recovering shard {shard}"));
             poll_until(PLACEMENT_TIMEOUT, "a shard is recovered", async || {
                 let request = RecoverShardRequest {
                     shard,
-                    lost: lost.clone(),
+                    lost: lost_nodes.clone(),
                     ..RecoverShardRequest::default()
                 };
                 match ctx.cluster.admin()?.recover_shard(request).await {
@@ -225,8 +228,8 @@ impl MembershipChange {
 
     /// Kills and restarts another node. If a node is already down, resets the other node's
     /// connections instead.
-    async fn disturb(&mut self, ctx: &mut FaultContext) -> Result<()> {
-        self.is_disturbed = true;
+    async fn disrupt(&mut self, ctx: &mut FaultContext) -> Result<()> {
+        self.is_disrupted = true;
         if self.change == Change::JoinAndLoseDisk {
             let k = self.nodes[0];
             ctx.cluster.kill(k).await?;
@@ -235,8 +238,8 @@ impl MembershipChange {
             fs::remove_dir_all(node.data_dir())?;
             return Ok(node.start()?);
         }
-        let others = ctx.members_except(&self.nodes);
-        let other = others[ctx.rng.random_range(0..others.len())];
+        let other_nodes = ctx.members_except(&self.nodes);
+        let other = other_nodes[ctx.rng.random_range(0..other_nodes.len())];
         if matches!(self.change, Change::Join | Change::Remove) {
             ctx.cluster.kill(other).await?;
             return ctx.start(&[other]);
@@ -395,8 +398,8 @@ impl Fault for MembershipChange {
                     return Ok(None);
                 };
                 let current_id = node_id(ctx, &status, k);
-                let old = status.nodes.iter().find(|node| node.id == self.id);
-                let state = old.map(|node| node.state());
+                let old_node = status.nodes.iter().find(|node| node.id == self.id);
+                let state = old_node.map(|node| node.state());
                 let announcement = "updated this node's record in the meta shard";
                 let effect = match self.change {
                     Change::Join | Change::JoinAndLoseDisk => {
@@ -407,8 +410,8 @@ impl Fault for MembershipChange {
                         .map(|id| format!("node {k} rejoined the cluster as {id}")),
                     Change::AddressChange => {
                         let log = ctx.cluster.log(k)?;
-                        let announced = log.lines().rev().find(|line| line.contains(announcement));
-                        announced
+                        let log_line = log.lines().rev().find(|line| line.contains(announcement));
+                        log_line
                             .filter(|line| line.contains(&self.port.to_string()))
                             .map(|_| format!("the cluster knows node {k} at port {}", self.port))
                     }
@@ -426,8 +429,8 @@ impl Fault for MembershipChange {
 
     fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
-            if !self.is_disturbed {
-                self.disturb(ctx).await?;
+            if !self.is_disrupted {
+                self.disrupt(ctx).await?;
             }
             match self.change {
                 Change::Join | Change::JoinAndLoseDisk | Change::LostVolume => {

@@ -5,25 +5,25 @@
 //! allow.
 
 pub mod backup;
-pub mod bootstrap;
-pub mod clock;
+pub mod bootstrap_kills;
+pub mod clock_skew;
 pub mod combined;
 pub mod connection_flood;
-pub mod corruption;
 pub mod disk;
+pub mod disk_corruption;
 pub mod disk_stall;
 pub mod disk_wipe;
 pub mod group_flood;
 pub mod half_down;
 pub mod known_loss_cases;
 pub mod membership;
-pub mod memory;
+pub mod memory_pressure;
 pub mod netem;
 pub mod network;
 pub mod process;
 pub mod slow_sync;
 pub mod snapshot_corruption;
-pub mod syscalls;
+pub mod syscall_errors;
 pub mod upgrade;
 
 use std::time::Duration;
@@ -284,27 +284,27 @@ impl FaultContext {
     /// # Errors
     /// Fails if the cluster does not become healthy in time.
     pub async fn wait_healthy(&mut self) -> Result<()> {
-        let mut restarts_left = RESTARTS_MAX;
+        let mut remaining_restarts = RESTARTS_MAX;
         loop {
             while let Err(error) = self.wait_ready().await {
-                let stopped = self.stopped_nodes();
-                if stopped.is_empty() || restarts_left == 0 {
+                let stopped_nodes = self.stopped_nodes();
+                if stopped_nodes.is_empty() || remaining_restarts == 0 {
                     return Err(error);
                 }
-                restarts_left -= 1;
+                remaining_restarts -= 1;
                 self.cluster
-                    .record_fault(format!("restarting nodes {stopped:?}, which exited"));
-                self.start(&stopped)?;
+                    .record_fault(format!("restarting nodes {stopped_nodes:?}, which exited"));
+                self.start(&stopped_nodes)?;
             }
             let description = "every shard is fully replicated and no node has a corrupt store";
-            let healthy = poll_until(HEALTHY_TIMEOUT, description, async || {
-                // A node may detect corruption and exit only now.
+            let health_check = poll_until(HEALTHY_TIMEOUT, description, async || {
+                // A node may detect corruption and exit even after it has become ready.
                 if !self.stopped_nodes().is_empty() {
                     return Ok(Some(false));
                 }
                 Ok(self.is_healthy().await?.then_some(true))
             });
-            if healthy.await? {
+            if health_check.await? {
                 return Ok(());
             }
         }

@@ -50,12 +50,12 @@ impl Fault for PacketLoss {
                     .hosts
                     .probe(from, to, LOSS_PACKETS, PACKET_BYTES, LOSS_PROBE_TIMEOUT)
                     .await?;
-                let lost = result.lost_percent();
+                let loss_percent = result.lost_percent();
                 ensure!(
-                    lost > expected / 3.0 && lost < expected * 2.0 + 2.0,
-                    "packet loss to host {to} is {lost:.1}%, expected {expected}%"
+                    loss_percent > expected / 3.0 && loss_percent < expected * 2.0 + 2.0,
+                    "packet loss to host {to} is {loss_percent:.1}%, expected {expected}%"
                 );
-                evidence.push(format!("{lost:.1}%"));
+                evidence.push(format!("{loss_percent:.1}%"));
             }
             Ok(format!("probe packets lost: {}", evidence.join(", ")))
         })
@@ -99,25 +99,26 @@ impl Fault for PacketDelay {
                     .hosts
                     .probe(from, to, DELAY_PACKETS, PACKET_BYTES, DELAY_PROBE_TIMEOUT)
                     .await?;
-                let (Some(fastest), Some(slowest)) = (result.min_latency(), result.max_latency())
+                let (Some(min_latency), Some(max_latency)) =
+                    (result.min_latency(), result.max_latency())
                 else {
                     anyhow::bail!("no probe packet arrived at host {to}");
                 };
                 ensure!(
-                    fastest >= self.delay.min,
-                    "a packet arrived at host {to} after only {fastest:?}"
+                    min_latency >= self.delay.min,
+                    "a packet arrived at host {to} after only {min_latency:?}"
                 );
                 let spread = self.delay.max - self.delay.min;
                 ensure!(
-                    slowest >= self.delay.min + spread / 2,
-                    "no packet to host {to} took longer than {slowest:?}"
+                    max_latency >= self.delay.min + spread / 2,
+                    "no packet to host {to} took longer than {max_latency:?}"
                 );
                 ensure!(
                     spread.is_zero() || result.reordered_count() > 0,
                     "no packet to host {to} was reordered"
                 );
                 evidence.push(format!(
-                    "{fastest:?} to {slowest:?}, {} of {} reordered",
+                    "{min_latency:?} to {max_latency:?}, {} of {} reordered",
                     result.reordered_count(),
                     result.sent
                 ));

@@ -55,9 +55,9 @@ impl Partition {
             }
             PartitionKind::Bridge => {
                 let bridge = ctx.random_node();
-                let mut others = ctx.members_except(&[bridge]);
-                let half = others.split_off(others.len() / 2);
-                self.block_between(&others, &half);
+                let mut first_half = ctx.members_except(&[bridge]);
+                let second_half = first_half.split_off(first_half.len() / 2);
+                self.block_between(&first_half, &second_half);
             }
             PartitionKind::IsolateLeader | PartitionKind::OneWayIn | PartitionKind::OneWayOut => {
                 let (leader, user) = ctx.random_leader().await?;
@@ -75,9 +75,9 @@ impl Partition {
         Ok(())
     }
 
-    fn block_between(&mut self, one: &[u16], other: &[u16]) {
-        for &a in one {
-            for &b in other {
+    fn block_between(&mut self, side_a: &[u16], side_b: &[u16]) {
+        for &a in side_a {
+            for &b in side_b {
                 self.blocked_links.extend([(a, b), (b, a)]);
             }
         }

@@ -10,8 +10,7 @@ use crate::history::Event;
 use crate::nemesis::EFFECT_TIMEOUT;
 use crate::test_cluster::poll_until;
 
-/// Maximum number of attempts to find a leader that still leads its shards once they have been
-/// looked up.
+/// Maximum number of attempts to find a node that remains leader while its shards are looked up.
 const LEADER_ATTEMPTS_MAX: usize = 20;
 /// Timeout for a node to drain and exit after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,17 +32,17 @@ pub enum KillTarget {
 #[derive(Debug)]
 pub struct Kill {
     target: KillTarget,
-    killed: Vec<u16>,
+    killed_nodes: Vec<u16>,
     pids: Vec<u32>,
 }
 
 impl Kill {
-    /// Creates a kill of the given target.
+    /// Creates a fault that kills the given target.
     #[must_use]
     pub fn new(target: KillTarget) -> Self {
         Self {
             target,
-            killed: Vec::new(),
+            killed_nodes: Vec::new(),
             pids: Vec::new(),
         }
     }
@@ -65,12 +64,12 @@ impl Fault for Kill {
     }
 
     fn targets(&self) -> Vec<u16> {
-        self.killed.clone()
+        self.killed_nodes.clone()
     }
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.killed = match self.target {
+            self.killed_nodes = match self.target {
                 KillTarget::One => ctx.random_nodes(1),
                 KillTarget::Leader => {
                     let (leader, shards) = find_leader_with_shards(ctx).await?;
@@ -81,16 +80,16 @@ impl Fault for Kill {
                 KillTarget::All => ctx.random_nodes(ctx.nodes()),
             };
             self.pids = self
-                .killed
+                .killed_nodes
                 .iter()
                 .filter_map(|k| ctx.cluster.local.node(*k).pid())
                 .collect();
             ctx.cluster
-                .record_fault(format!("kill -9 of nodes {:?}", self.killed));
+                .record_fault(format!("kill -9 of nodes {:?}", self.killed_nodes));
             if self.target == KillTarget::All {
                 ctx.cluster.local.kill_all().await?;
             } else {
-                for k in &self.killed {
+                for k in &self.killed_nodes {
                     ctx.cluster.local.node_mut(*k).kill().await?;
                 }
             }
@@ -101,10 +100,10 @@ impl Fault for Kill {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             ensure!(
-                self.pids.len() == self.killed.len(),
+                self.pids.len() == self.killed_nodes.len(),
                 "not every killed node had a process"
             );
-            for (k, pid) in self.killed.iter().zip(&self.pids) {
+            for (k, pid) in self.killed_nodes.iter().zip(&self.pids) {
                 ensure!(
                     process_state(*pid)?.is_none(),
                     "process {pid} of node {k} still exists"
@@ -117,7 +116,7 @@ impl Fault for Kill {
     }
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
-        Box::pin(async move { ctx.start(&self.killed) })
+        Box::pin(async move { ctx.start(&self.killed_nodes) })
     }
 }
 
@@ -181,14 +180,14 @@ impl Fault for PauseLeader {
 async fn find_leader_with_shards(ctx: &mut FaultContext) -> Result<(u16, Vec<u32>)> {
     for _ in 0..LEADER_ATTEMPTS_MAX {
         let (leader, _) = ctx.random_leader().await?;
-        let mut led = Vec::new();
+        let mut led_shards = Vec::new();
         for user in one_user_per_shard(ctx) {
             if ctx.cluster.leader_of(&user).await? == leader {
-                led.push(ctx.cluster.shard_of(&user));
+                led_shards.push(ctx.cluster.shard_of(&user));
             }
         }
-        if !led.is_empty() {
-            return Ok((leader, led));
+        if !led_shards.is_empty() {
+            return Ok((leader, led_shards));
         }
     }
     bail!("no node remained leader during the lookup")
@@ -206,27 +205,27 @@ pub(super) fn one_user_per_shard(ctx: &FaultContext) -> Vec<String> {
 /// Stops each node in turn with SIGTERM and restarts it, as an upgrade does.
 #[derive(Debug, Default)]
 pub struct RollingRestart {
-    remaining: Vec<u16>,
-    restarted: Vec<String>,
+    remaining_nodes: Vec<u16>,
+    evidence: Vec<String>,
 }
 
 impl RollingRestart {
     async fn restart_next(&mut self, ctx: &mut FaultContext) -> Result<()> {
-        let Some(k) = self.remaining.pop() else {
+        let Some(k) = self.remaining_nodes.pop() else {
             return Ok(());
         };
         ctx.cluster.record_fault(format!("SIGTERM to node {k}"));
         let node = ctx.cluster.local.node_mut(k);
-        let before = node.pid();
+        let old_pid = node.pid();
         let status = node.terminate(DRAIN_TIMEOUT).await?;
         if !status.success() {
             bail!("node {k} exited with an error after SIGTERM: {status}");
         }
         ctx.cluster.restart(k).await?;
-        let after = ctx.cluster.local.node(k).pid();
-        ensure!(before != after, "node {k} was not restarted");
-        self.restarted
-            .push(format!("node {k} {before:?} -> {after:?}"));
+        let new_pid = ctx.cluster.local.node(k).pid();
+        ensure!(old_pid != new_pid, "node {k} was not restarted");
+        self.evidence
+            .push(format!("node {k} {old_pid:?} -> {new_pid:?}"));
         Ok(())
     }
 }
@@ -238,17 +237,17 @@ impl Fault for RollingRestart {
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.remaining = ctx.random_nodes(ctx.nodes());
+            self.remaining_nodes = ctx.random_nodes(ctx.nodes());
             self.restart_next(ctx).await
         })
     }
 
     fn verify<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            ensure!(!self.restarted.is_empty(), "no node was restarted");
+            ensure!(!self.evidence.is_empty(), "no node was restarted");
             Ok(format!(
                 "process ids before and after: {}",
-                self.restarted.join(", ")
+                self.evidence.join(", ")
             ))
         })
     }
@@ -256,16 +255,16 @@ impl Fault for RollingRestart {
     fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
             self.restart_next(ctx).await?;
-            Ok(self.remaining.is_empty())
+            Ok(self.remaining_nodes.is_empty())
         })
     }
 
     fn heal<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ensure!(
-                self.remaining.is_empty(),
+                self.remaining_nodes.is_empty(),
                 "nodes {:?} were not restarted",
-                self.remaining
+                self.remaining_nodes
             );
             Ok(())
         })

@@ -85,13 +85,14 @@ impl Fault for SlowSyncs {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let killed = self.kill.verify(ctx).await?;
-            let dead = self.kill.targets();
+            let kill_evidence = self.kill.verify(ctx).await?;
+            let dead_nodes = self.kill.targets();
             for user in &ctx.users {
-                ctx.wait_other_leader(user, &dead).await?;
+                ctx.wait_other_leader(user, &dead_nodes).await?;
             }
             Ok(format!(
-                "all nodes report syncs of over {DELAY_MS} ms; {killed}; other nodes took over"
+                "all nodes report syncs of over {DELAY_MS} ms; {kill_evidence}; other nodes took \
+                 over"
             ))
         })
     }

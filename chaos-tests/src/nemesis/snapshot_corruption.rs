@@ -1,5 +1,5 @@
 //! Corrupts snapshots in transit. TLS must close the connection so that no replica receives corrupt
-//! data, and the leader must resend them.
+//! data, and the leader must resend the snapshots.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::test_cluster::poll_until;
 
 /// Number of snapshots to corrupt.
 const CORRUPTIONS: usize = 3;
-/// Initial downtime of the node, longer than the others retain log entries for it. It grows with
-/// each attempt until the node needs a snapshot.
+/// Initial downtime of the node, longer than the other nodes retain log entries for it. The
+/// downtime grows with each attempt until the node needs a snapshot.
 const DOWNTIME: Duration = Duration::from_secs(24);
 const ATTEMPTS_MAX: u32 = 4;
 /// Timeout for a snapshot to start after the node is ready. A ready node is almost caught up.
@@ -22,8 +22,8 @@ const SNAPSHOT_START_TIMEOUT: Duration = Duration::from_secs(3);
 const REJECTED_METRIC: &str = "roost_raft_rejected_snapshots_total";
 const INSTALLED_METRIC: &str = "roost_raft_installed_snapshots_total";
 
-/// Keeps a node down until the others have purged the log entries that it is missing, then corrupts
-/// the snapshots sent to it.
+/// Keeps a node down until the other nodes have purged the log entries that it is missing, then
+/// corrupts the snapshots sent to it.
 #[derive(Debug)]
 pub struct SnapshotCorruption {
     kind: CorruptionKind,
@@ -103,20 +103,21 @@ impl Fault for SnapshotCorruption {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let installed = poll_until(EFFECT_TIMEOUT, "a snapshot is installed", async || {
-                let installed = ctx.cluster.metric(self.node, INSTALLED_METRIC).await;
-                Ok(installed.ok().flatten().filter(|count| *count > 0.0))
-            });
-            let installed = installed.await?;
-            let rejected = ctx.cluster.metric(self.node, REJECTED_METRIC).await?;
+            let installed_count =
+                poll_until(EFFECT_TIMEOUT, "a snapshot is installed", async || {
+                    let installed_count = ctx.cluster.metric(self.node, INSTALLED_METRIC).await;
+                    Ok(installed_count.ok().flatten().filter(|count| *count > 0.0))
+                });
+            let installed_count = installed_count.await?;
+            let rejected_count = ctx.cluster.metric(self.node, REJECTED_METRIC).await?;
             ensure!(
-                rejected.unwrap_or_default() == 0.0,
+                rejected_count.unwrap_or_default() == 0.0,
                 "corrupt data reached a replica on node {}",
                 self.node
             );
             Ok(format!(
                 "snapshots corrupted {} times; no corrupt data reached node {}, which installed \
-                 {installed} snapshots",
+                 {installed_count} snapshots",
                 self.corrupted_count(),
                 self.node,
             ))

@@ -1,8 +1,9 @@
-//! Upgrades to the next feature level: upgrade, downgrade and upgrade again, with kills and
-//! partitions.
+//! Upgrades the cluster to the next feature level: upgrades, downgrades and upgrades the nodes
+//! again, with kills and partitions in between.
 //!
-//! `ROOST_NEXT_BIN` names the binary of the next version, such as the example in `CONTRIBUTING.md`.
-//! Without it, the binary under test only pretends to support the next level.
+//! `ROOST_NEXT_BIN` is the path of the next version's binary, such as the example in
+//! `CONTRIBUTING.md`. If it is not set, the binary under test only pretends to support the next
+//! level.
 
 use std::collections::VecDeque;
 use std::env;
@@ -15,7 +16,8 @@ use tokio::time::sleep;
 use super::network::{Partition, PartitionKind};
 use super::process::{Kill, KillTarget};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::cli::{self, Cli};
+use crate::cli_runner;
+use crate::cli_runner::Cli;
 use crate::test_cluster::{poll_until, with_timeout};
 
 /// Timeout for a node to drain and exit after SIGTERM.
@@ -42,7 +44,7 @@ enum Action {
 /// Runs all steps of the upgrade.
 #[derive(Debug, Default)]
 pub struct MixedVersions {
-    remaining: VecDeque<Action>,
+    remaining_actions: VecDeque<Action>,
     /// The active level before the upgrade.
     level: u32,
 }
@@ -71,7 +73,7 @@ impl MixedVersions {
     }
 
     async fn run_next_step(&mut self, ctx: &mut FaultContext) -> Result<()> {
-        let Some(action) = self.remaining.pop_front() else {
+        let Some(action) = self.remaining_actions.pop_front() else {
             return Ok(());
         };
         ctx.cluster.record_fault(format!("{action:?}"));
@@ -82,7 +84,9 @@ impl MixedVersions {
             Action::Disrupt => disrupt(ctx).await,
             Action::FinishEarly(k) => {
                 let name = ctx.cluster.local.node(k).name();
-                for (command, code) in [("finish", cli::REJECTED), ("status", cli::OK)] {
+                for (command, code) in
+                    [("finish", cli_runner::REJECTED), ("status", cli_runner::OK)]
+                {
                     let output = roost.run(&["upgrade", command]).await?.expect(code)?;
                     let text = output.stdout + &output.stderr;
                     ensure!(text.contains(&format!("upgrade {name},")), "{text}");
@@ -95,9 +99,15 @@ impl MixedVersions {
                     status.active_level == self.level,
                     "the active level increased on its own"
                 );
-                roost.run(&["upgrade", "finish"]).await?.expect(cli::OK)?;
-                let active = ctx.cluster.admin()?.status().await?.active_level;
-                ensure!(active == self.level + 1, "the active level is {active}");
+                roost
+                    .run(&["upgrade", "finish"])
+                    .await?
+                    .expect(cli_runner::OK)?;
+                let active_level = ctx.cluster.admin()?.status().await?.active_level;
+                ensure!(
+                    active_level == self.level + 1,
+                    "the active level is {active_level}"
+                );
                 Ok(())
             }
             Action::DowngradeLate(k) => {
@@ -183,17 +193,17 @@ impl Fault for MixedVersions {
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let is_first = |k: &u16| {
+            let was_never_upgraded = |k: &u16| {
                 !ctx.cluster
                     .log(*k)
                     .is_ok_and(|log| log.contains("run the newer version"))
             };
             ensure!(
-                ctx.members.iter().all(is_first),
+                ctx.members.iter().all(was_never_upgraded),
                 "a cluster can be upgraded only once"
             );
             self.level = ctx.cluster.admin()?.status().await?.active_level;
-            self.remaining = Self::plan(ctx);
+            self.remaining_actions = Self::plan(ctx);
             self.run_next_step(ctx).await
         })
     }
@@ -214,7 +224,7 @@ impl Fault for MixedVersions {
         Box::pin(async move {
             // Run all steps in one call: each has its own timeout, and together they may exceed a
             // fault's time limit.
-            while let Some(action) = self.remaining.front().copied() {
+            while let Some(action) = self.remaining_actions.front().copied() {
                 self.run_next_step(ctx)
                     .await
                     .with_context(|| format!("{action:?}"))?;

@@ -1,4 +1,4 @@
-//! Catalog of all faults and their cluster requirements.
+//! Catalog of all faults and the cluster setup that each one requires.
 
 use std::time::Duration;
 
@@ -10,25 +10,25 @@ use super::requirements::{
 use crate::hosts::{CorruptionKind, Delay};
 use crate::nemesis::Fault;
 use crate::nemesis::backup::BackupRestore;
-use crate::nemesis::bootstrap::BootstrapRace;
-use crate::nemesis::clock::{ClockDrift, ClockJump};
+use crate::nemesis::bootstrap_kills::BootstrapRace;
+use crate::nemesis::clock_skew::{ClockDrift, ClockJump};
 use crate::nemesis::combined::ConcurrentFaults;
 use crate::nemesis::connection_flood::ConnectionFlood;
-use crate::nemesis::corruption::{DiskCorruption, FileFault, TargetFiles};
 use crate::nemesis::disk::{DiskFull, PowerLoss, ReadOnlyDisk};
+use crate::nemesis::disk_corruption::{DiskCorruption, FileFault, TargetFiles};
 use crate::nemesis::disk_stall::{DiskStall, StallMode};
 use crate::nemesis::disk_wipe::DiskWipe;
 use crate::nemesis::group_flood::GroupFlood;
 use crate::nemesis::half_down::HalfDown;
 use crate::nemesis::known_loss_cases::{KnownLossCase, LossCase};
 use crate::nemesis::membership::{Change, MembershipChange};
-use crate::nemesis::memory::MemoryLimit;
+use crate::nemesis::memory_pressure::MemoryLimit;
 use crate::nemesis::netem::{BandwidthLimit, PacketDelay, PacketLoss};
 use crate::nemesis::network::{ConnectionResets, Flapping, Partition, PartitionKind};
 use crate::nemesis::process::{Kill, KillTarget, PauseLeader, RollingRestart};
 use crate::nemesis::slow_sync::SlowSyncs;
 use crate::nemesis::snapshot_corruption::SnapshotCorruption;
-use crate::nemesis::syscalls::{SyscallErrors, Syscalls};
+use crate::nemesis::syscall_errors::{SyscallErrors, Syscalls};
 use crate::nemesis::upgrade::MixedVersions;
 
 /// A fault that can be selected by name.
@@ -232,7 +232,7 @@ pub const FAULTS: &[FaultSpec] = &[
         name: "power-all",
         description: "power loss of all nodes simultaneously",
         requirements: DISKS,
-        constructor: || Box::new(PowerLoss::all()),
+        constructor: || Box::new(PowerLoss::is_cluster_wide()),
     },
     FaultSpec {
         name: "disk-full",
@@ -315,7 +315,7 @@ pub const FAULTS: &[FaultSpec] = &[
         description: "a bit flipped in every table of a running node",
         requirements: FAST_COMPACTION,
         constructor: || {
-            Box::new(DiskCorruption::running(
+            Box::new(DiskCorruption::while_running(
                 TargetFiles::Tables,
                 FileFault::BitFlip,
             ))
@@ -326,7 +326,7 @@ pub const FAULTS: &[FaultSpec] = &[
         description: "every table of a running node truncated to half",
         requirements: FAST_COMPACTION,
         constructor: || {
-            Box::new(DiskCorruption::running(
+            Box::new(DiskCorruption::while_running(
                 TargetFiles::Tables,
                 FileFault::Truncate,
             ))

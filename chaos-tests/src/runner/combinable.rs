@@ -1,16 +1,16 @@
 //! The faults that can run concurrently, and the resources that each one uses.
 
 use crate::nemesis::Fault;
-use crate::nemesis::clock::ClockJump;
+use crate::nemesis::clock_skew::ClockJump;
 use crate::nemesis::combined::{CombinableFault, Resource};
-use crate::nemesis::corruption::{DiskCorruption, FileFault, TargetFiles};
 use crate::nemesis::disk::{DiskFull, PowerLoss, ReadOnlyDisk};
+use crate::nemesis::disk_corruption::{DiskCorruption, FileFault, TargetFiles};
 use crate::nemesis::disk_stall::{DiskStall, StallMode};
-use crate::nemesis::memory::MemoryLimit;
+use crate::nemesis::memory_pressure::MemoryLimit;
 use crate::nemesis::netem::PacketLoss;
 use crate::nemesis::network::{ConnectionResets, Flapping, Partition, PartitionKind};
 use crate::nemesis::process::{Kill, KillTarget, PauseLeader};
-use crate::nemesis::syscalls::{SyscallErrors, Syscalls};
+use crate::nemesis::syscall_errors::{SyscallErrors, Syscalls};
 
 /// The faults that `pair` and `triple` combine.
 pub(super) const COMBINABLE_FAULTS: &[CombinableFault] = &[
@@ -47,7 +47,7 @@ pub(super) const COMBINABLE_FAULTS: &[CombinableFault] = &[
         ))
     }),
     disk_fault("flipped-tables", || {
-        Box::new(DiskCorruption::running(
+        Box::new(DiskCorruption::while_running(
             TargetFiles::Tables,
             FileFault::BitFlip,
         ))

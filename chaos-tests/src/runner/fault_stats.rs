@@ -66,16 +66,17 @@ pub struct FaultStats {
     pub fault: String,
     /// Whether every shard kept its majority.
     pub majority: bool,
-    /// Evidence of its effect.
+    /// Evidence that the fault had an effect.
     pub proof: String,
-    /// From injection to recovery.
+    /// The interval from injection to recovery.
     pub whole: Span,
     /// Whether the cluster repairs the fault automatically once it detects it.
     pub is_self_healing: bool,
-    /// From verification to healing or, for a self-healing fault, from injection to recovery.
+    /// The interval from verification to healing or, for a self-healing fault, from injection to
+    /// recovery.
     pub lasted: Span,
-    /// Messages accepted during the fault. If it breaks the majority, the messages at risk instead:
-    /// those accepted since the previous fault.
+    /// Number of messages accepted during the fault. For a fault that takes down a majority, the
+    /// number of messages at risk instead: those accepted since the previous fault.
     pub accepted: u64,
     /// Entries delivered during the fault.
     pub delivered: u64,
@@ -84,8 +85,8 @@ pub struct FaultStats {
     /// Longest time between injection and recovery in which a shard with a majority did not respond
     /// to a waiting client.
     pub longest_unavailable_ms: u64,
-    /// Failover time after a leader kill: until each of its shards accepted a message sent after
-    /// the kill.
+    /// Time from a leader kill until each of the leader's shards accepted a message sent after the
+    /// kill.
     pub served_again_ms: Option<u64>,
 }
 
@@ -98,8 +99,8 @@ pub struct Outage {
     pub span: Span,
 }
 
-/// Returns statistics for each fault in a history, in order. `outages` are those during which a
-/// majority was up.
+/// Returns statistics for each fault in a history, in order. `outages` must contain only outages
+/// during which a majority was up.
 #[must_use]
 pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
     let mut all_stats: Vec<FaultStats> = Vec::new();
@@ -158,10 +159,10 @@ pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
         all_stats[stats].served_again_ms = Some(ms);
     }
     for stats in &mut all_stats {
-        let longest = outages
+        let overlapping_outages = outages
             .iter()
             .filter(|outage| outage.span.overlaps(&stats.whole));
-        stats.longest_unavailable_ms = longest
+        stats.longest_unavailable_ms = overlapping_outages
             .map(|outage| outage.span.duration_ms())
             .max()
             .unwrap_or(0);
@@ -169,8 +170,8 @@ pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
     all_stats
 }
 
-/// Returns, for each fault that killed a leader, the time until the last of its shards accepted a
-/// message sent after the kill.
+/// Returns, for each fault that killed a leader, the time until all of that leader's shards had
+/// accepted a message sent after the kill.
 fn failover_times(history: &[Record], all_stats: &[FaultStats]) -> Vec<(usize, u64)> {
     let mut times = Vec::new();
     for (index, stats) in all_stats.iter().enumerate() {
@@ -186,21 +187,21 @@ fn failover_times(history: &[Record], all_stats: &[FaultStats]) -> Vec<(usize, u
         let Some((offset, killed_at_us, shards)) = kill else {
             continue;
         };
-        let mut waiting: BTreeSet<u32> = shards.iter().copied().collect();
-        let mut sent = HashSet::new();
+        let mut pending_shards: BTreeSet<u32> = shards.iter().copied().collect();
+        let mut sent_after_kill = HashSet::new();
         for record in records_since().skip(offset) {
             match &record.event {
                 Event::Sent { client, to, id, .. } if is_timed(to) => {
-                    sent.insert((*client, to.as_str(), id.as_str()));
+                    sent_after_kill.insert((*client, to.as_str(), id.as_str()));
                 }
                 Event::Accepted { client, to, id, .. }
-                    if sent.contains(&(*client, to.as_str(), id.as_str())) =>
+                    if sent_after_kill.contains(&(*client, to.as_str(), id.as_str())) =>
                 {
-                    waiting.remove(&shard_of(to, SHARDS));
+                    pending_shards.remove(&shard_of(to, SHARDS));
                 }
                 _ => continue,
             }
-            if waiting.is_empty() {
+            if pending_shards.is_empty() {
                 times.push((index, (record.at_us - killed_at_us) / 1000));
                 break;
             }
@@ -281,23 +282,23 @@ pub fn summarize(all_stats: &[FaultStats]) -> Vec<FaultSummary> {
 /// without a majority.
 #[must_use]
 pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
-    let mut waiting: BTreeMap<u32, ShardBacklog> = BTreeMap::new();
+    let mut backlogs: BTreeMap<u32, ShardBacklog> = BTreeMap::new();
     let mut outages = Vec::new();
     let end = history.last().map_or(0, |record| record.at_us);
     for record in history {
         let at_us = record.at_us;
         match &record.event {
             Event::Sent { to, .. } if is_timed(to) => {
-                let shard = waiting.entry(shard_of(to, shards)).or_default();
+                let shard = backlogs.entry(shard_of(to, shards)).or_default();
                 shard.since_us.get_or_insert(at_us);
                 shard.pending += 1;
             }
             Event::Accepted { to, .. } | Event::Rejected { to, .. } if is_timed(to) => {
                 let shard = shard_of(to, shards);
-                let state = waiting.entry(shard).or_default();
-                if let Some(since) = state.since_us {
+                let state = backlogs.entry(shard).or_default();
+                if let Some(since_us) = state.since_us {
                     let span = Span {
-                        from_us: since,
+                        from_us: since_us,
                         to_us: at_us,
                     };
                     outages.push(Outage { shard, span });
@@ -308,10 +309,10 @@ pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
             _ => {}
         }
     }
-    for (shard, state) in waiting {
-        if let Some(since) = state.since_us {
+    for (shard, state) in backlogs {
+        if let Some(since_us) = state.since_us {
             let span = Span {
-                from_us: since,
+                from_us: since_us,
                 to_us: end,
             };
             outages.push(Outage { shard, span });
@@ -325,8 +326,8 @@ pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
     pieces.collect()
 }
 
-/// Whether messages to this user are valid latency samples. Events of the SDK workload are recorded
-/// late.
+/// Whether messages to this user are valid latency samples. Messages of the SDK workload are not,
+/// because its events are recorded late.
 pub(super) fn is_timed(to: &str) -> bool {
     !SdkWorkload::USERS.contains(&to)
 }
@@ -337,10 +338,10 @@ struct ShardBacklog {
     since_us: Option<u64>,
 }
 
-/// Returns the span from injection to recovery of every fault that breaks the majority.
+/// Returns the span from injection to recovery of every fault that takes down a majority.
 fn majority_loss_spans(history: &[Record]) -> Vec<Span> {
-    let none: &[Outage] = &[];
-    let all_stats = per_fault(history, none);
+    let no_outages: &[Outage] = &[];
+    let all_stats = per_fault(history, no_outages);
     let lost_majority = all_stats.iter().filter(|stats| !stats.majority);
     lost_majority.map(|stats| stats.whole).collect()
 }
@@ -374,7 +375,7 @@ mod tests {
         }
     }
 
-    fn fault_begins(majority: bool) -> Event {
+    fn fault_started(majority: bool) -> Event {
         Event::FaultStarted {
             fault: "kill".to_owned(),
             majority,
@@ -390,8 +391,8 @@ mod tests {
 
     /// Builds a history with one event per second, starting at 1 s.
     fn history(events: impl IntoIterator<Item = Event>) -> Vec<Record> {
-        let at = (1..).map(|second| second * 1_000_000);
-        let records = at.zip(events);
+        let timestamps = (1..).map(|second| second * 1_000_000);
+        let records = timestamps.zip(events);
         records
             .map(|(at_us, event)| Record { at_us, event })
             .collect()
@@ -408,34 +409,34 @@ mod tests {
 
     #[test]
     fn outage_counts_only_time_with_pending_sends() {
-        let quiet = history([
+        let idle_history = history([
             sent("a"),
             accepted("a"),
             Event::Recovered,
             sent("b"),
             accepted("b"),
         ]);
-        assert_eq!(longest_outage_ms(&quiet), 1000);
-        let waiting = history([sent("a"), Event::Recovered, sent("b"), accepted("b")]);
-        assert_eq!(longest_outage_ms(&waiting), 3000);
-        let never = history([sent("a"), Event::Recovered, Event::Recovered]);
-        assert_eq!(longest_outage_ms(&never), 2000);
+        assert_eq!(longest_outage_ms(&idle_history), 1000);
+        let pending_history = history([sent("a"), Event::Recovered, sent("b"), accepted("b")]);
+        assert_eq!(longest_outage_ms(&pending_history), 3000);
+        let unanswered_history = history([sent("a"), Event::Recovered, Event::Recovered]);
+        assert_eq!(longest_outage_ms(&unanswered_history), 2000);
     }
 
     #[test]
     fn outage_excludes_time_without_majority() {
-        let all = |majority| {
+        let build_history = |majority| {
             history([
                 sent("a"),
-                fault_begins(majority),
+                fault_started(majority),
                 fault_verified(),
                 Event::FaultEnded,
                 Event::Recovered,
                 accepted("a"),
             ])
         };
-        assert_eq!(longest_outage_ms(&all(true)), 5000);
-        assert_eq!(longest_outage_ms(&all(false)), 1000);
+        assert_eq!(longest_outage_ms(&build_history(true)), 5000);
+        assert_eq!(longest_outage_ms(&build_history(false)), 1000);
     }
 
     /// The response to a message sent before the kill may come from the old leader, so it does not
@@ -445,7 +446,7 @@ mod tests {
         let shards = vec![shard_of(BOB, SHARDS)];
         let history = history([
             sent("a"),
-            fault_begins(true),
+            fault_started(true),
             Event::LeaderKilled { shards },
             accepted("a"),
             sent("b"),
@@ -463,7 +464,7 @@ mod tests {
             Event::Recovered,
             sent("b"),
             accepted("b"),
-            fault_begins(false),
+            fault_started(false),
             fault_verified(),
             sent("c"),
             accepted("c"),
@@ -498,7 +499,7 @@ mod tests {
     fn liveness_counts_only_traffic_during_fault() {
         let history = history([
             sent("a"),
-            fault_begins(true),
+            fault_started(true),
             accepted("a"),
             fault_verified(),
             sent("b"),

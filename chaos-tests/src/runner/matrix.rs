@@ -68,13 +68,13 @@ pub struct FaultRecord {
     pub unavailable_ms: u64,
     /// Time until the cluster was healthy again.
     pub recovery_ms: u64,
-    /// Failover time after a leader kill: until its shards accepted messages again.
+    /// Time from a leader kill until the leader's shards accepted messages again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub served_again_ms: Option<u64>,
 }
 
 impl Run {
-    /// Extracts the stored part of a verdict.
+    /// Extracts the part of a verdict that is stored in the matrix file.
     #[must_use]
     pub fn from_verdict(verdict: &Verdict, commit: &str, rate: f64) -> Self {
         Self {
@@ -133,19 +133,19 @@ pub fn append(file: &Path, run: &Run) -> Result<()> {
     Ok(handle.write_all(&line)?)
 }
 
-/// Returns the next scenario: the faults with the fewest accepted messages that can run here and
-/// share a cluster. Returns `None` if the matrix is complete.
+/// Returns the next scenario: the faults with the fewest accepted messages that can run on this
+/// machine and share a cluster. Returns `None` if the matrix is complete.
 #[must_use]
 pub fn next_scenario(runs: &[Run], is_root: bool) -> Option<Scenario> {
     let totals = totals_by_fault(runs);
-    let passed = runs.iter().filter(|run| run.passed());
-    let total: u64 = passed.map(|run| run.accepted).sum();
+    let passed_runs = runs.iter().filter(|run| run.passed());
+    let total: u64 = passed_runs.map(|run| run.accepted).sum();
     // Membership faults need their own cluster and a fixed order.
     let is_runnable =
         |spec: &&FaultSpec| !spec.requirements.membership && (is_root || !spec.requirements.root);
     let is_incomplete = |spec: &&FaultSpec| {
-        let current = totals.get(spec.name).copied().unwrap_or_default();
-        current.accepted < ACCEPTED_MIN || current.runs < runs_min(spec)
+        let fault_totals = totals.get(spec.name).copied().unwrap_or_default();
+        fault_totals.accepted < ACCEPTED_MIN || fault_totals.runs < runs_min(spec)
     };
     let mut candidates: Vec<&FaultSpec> = FAULTS
         .iter()
@@ -155,13 +155,20 @@ pub fn next_scenario(runs: &[Run], is_root: bool) -> Option<Scenario> {
     if candidates.is_empty() && total < TOTAL_ACCEPTED_MIN {
         candidates = FAULTS.iter().filter(is_runnable).collect();
     }
-    candidates.sort_by_key(|spec| totals.get(spec.name).map_or(0, |current| current.accepted));
+    candidates.sort_by_key(|spec| {
+        totals
+            .get(spec.name)
+            .map_or(0, |fault_totals| fault_totals.accepted)
+    });
     let first = *candidates.first()?;
-    let compatible = candidates
+    let compatible_specs = candidates
         .iter()
         .filter(|spec| can_share_cluster(spec.requirements, first.requirements));
-    let mut faults: Vec<FaultSpec> = compatible.map(|spec| **spec).take(FAULTS_MAX).collect();
-    // If only runs are missing, not messages, repeat the first fault.
+    let mut faults: Vec<FaultSpec> = compatible_specs
+        .map(|spec| **spec)
+        .take(FAULTS_MAX)
+        .collect();
+    // If the faults have enough messages but too few runs, repeat the first fault.
     if faults
         .iter()
         .all(|spec| totals_for(&totals, spec).accepted >= ACCEPTED_MIN)
@@ -175,8 +182,8 @@ pub fn next_scenario(runs: &[Run], is_root: bool) -> Option<Scenario> {
     })
 }
 
-fn can_share_cluster(one: Requirements, other: Requirements) -> bool {
-    one == other
+fn can_share_cluster(a: Requirements, b: Requirements) -> bool {
+    a == b
 }
 
 fn runs_min(spec: &FaultSpec) -> usize {
@@ -195,7 +202,7 @@ fn totals_for(totals: &BTreeMap<&str, FaultTotals>, spec: &FaultSpec) -> FaultTo
     totals.get(spec.name).copied().unwrap_or_default()
 }
 
-/// Counts only runs that passed.
+/// Returns the totals for each fault, counting only runs that passed.
 fn totals_by_fault(runs: &[Run]) -> BTreeMap<&str, FaultTotals> {
     let mut totals: BTreeMap<&str, FaultTotals> = BTreeMap::new();
     for record in runs
@@ -258,12 +265,12 @@ pub fn format_table(runs: &[Run]) -> String {
             percentile(&recoveries, 100),
         );
     }
-    let passed = runs.iter().filter(|run| run.passed()).count();
+    let passed_count = runs.iter().filter(|run| run.passed()).count();
     let accepted: u64 = runs.iter().map(|run| run.accepted).sum();
-    let saturating = runs.iter().filter(|run| run.rate == 0.0).count();
+    let saturating_count = runs.iter().filter(|run| run.rate == 0.0).count();
     table += &format!(
-        "\n{} runs, {accepted} messages accepted in total; {passed} runs passed. {saturating} of \
-         them saturated the cluster.\n",
+        "\n{} runs, {accepted} messages accepted in total; {passed_count} runs passed. \
+         {saturating_count} of them saturated the cluster.\n",
         runs.len()
     );
     let records = runs.iter().flat_map(|run| &run.faults);
@@ -338,18 +345,19 @@ mod tests {
 
     #[test]
     fn picks_least_tested_fault_and_ignores_failed_runs() {
-        let all: Vec<(&str, u64)> = FAULTS.iter().map(|spec| (spec.name, 2_000_000)).collect();
-        let mut runs = vec![run(&all, 0); 200];
+        let all_faults: Vec<(&str, u64)> =
+            FAULTS.iter().map(|spec| (spec.name, 2_000_000)).collect();
+        let mut runs = vec![run(&all_faults, 0); 200];
         assert!(next_scenario(&runs, true).is_none());
-        runs = vec![run(&all, 0)];
-        let again = next_scenario(&runs, true).unwrap();
+        runs = vec![run(&all_faults, 0)];
+        let scenario = next_scenario(&runs, true).unwrap();
         assert!(
-            again
+            scenario
                 .faults
                 .iter()
-                .all(|spec| spec.name == again.faults[0].name)
+                .all(|spec| spec.name == scenario.faults[0].name)
         );
-        runs = vec![run(&all, 1)];
+        runs = vec![run(&all_faults, 1)];
         let names = next_scenario(&runs, true).unwrap().faults;
         assert!(names.len() > 1 && names[0].name != names[1].name);
     }

@@ -1,9 +1,9 @@
 //! A chaos run: a cluster under load, a sequence of faults, a check of the history, and a verdict.
 //!
-//! Each fault lasts for its hold time and, if a majority is up, until enough messages have been
-//! accepted and delivered under it; otherwise the run fails. The cluster must recover from each
-//! fault before the next, so at most a minority of any shard is ever faulty. At the end, every
-//! device must have every message and every queue must be empty.
+//! Each fault lasts at least for its hold time. If a majority is up, it also lasts until enough
+//! messages have been accepted and delivered; the run fails if that does not happen in time. The
+//! cluster must recover from each fault before the next, so at most a minority of any shard is ever
+//! faulty. At the end, every device must have every message and every queue must be empty.
 
 pub mod catalog;
 mod combinable;
@@ -34,13 +34,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use verdict::evaluate;
 
-use crate::accounts::Accounts;
+use crate::accounts_client::Accounts;
+use crate::fake_sms_inbox::SmsInbox;
 use crate::history::Event;
 use crate::hosts::Hosts;
-use crate::nemesis::bootstrap::BOOTSTRAP_NODES;
+use crate::nemesis::bootstrap_kills::BOOTSTRAP_NODES;
 use crate::nemesis::{self, FaultContext};
 use crate::recording_client::RecordingClient;
-use crate::sms_inbox::SmsInbox;
 use crate::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
 use crate::workload::{
     GroupWorkload, OfflineUsers, Reader, SignUpWorkload, Workload, WorkloadConfig,
@@ -50,7 +50,7 @@ use crate::workload::{
 pub const LIVENESS_ACCEPTED_MIN: u64 = 1_000;
 /// Minimum number of entries delivered during a fault.
 pub const LIVENESS_DELIVERED_MIN: u64 = 100;
-/// Time by which a fault may exceed its hold time to reach these minimums.
+/// Maximum time by which a fault may exceed its hold time to reach the liveness minimums.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for nodes to become ready again, including copying a shard.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -59,14 +59,15 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Idle time after which a device that waits for late copies goes offline.
 const COPY_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Dedup entries per sending device and shard. One device needs many because it fills a queue
-/// repeatedly.
-const SENDER_IDS: usize = 100_000_000;
+/// Number of dedup entries per sending device and shard. The limit is high because one device fills
+/// a queue repeatedly.
+const SENDER_DEDUP_ENTRIES: usize = 100_000_000;
 const SHARDS: u32 = 8;
 const PIPELINE: usize = 48;
 /// Queue limit, low enough to be reached during a run.
 const QUEUE_ENTRIES: usize = 10_000;
-/// Queue limit for long round trips, where a sender fills its share one window at a time.
+/// Queue limit for high-latency links, on which a sender fills its share of the queue one window
+/// per round trip.
 const WAN_QUEUE_ENTRIES: usize = 4_000;
 
 /// Options for a run.
@@ -134,7 +135,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
         nemesis::disk::prepare(&cluster).await?;
     }
     if requirements.clocks {
-        (1..=nodes).try_for_each(|k| nemesis::clock::prepare(&mut cluster, k))?;
+        (1..=nodes).try_for_each(|k| nemesis::clock_skew::prepare(&mut cluster, k))?;
     }
     if requirements.low_file_limit {
         (1..=nodes).for_each(|k| nemesis::connection_flood::prepare(&mut cluster, k));
@@ -146,7 +147,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
     if requirements.membership {
         nemesis::membership::prepare(&mut cluster, nodes);
         let mut rng = StdRng::seed_from_u64(options.seed);
-        nemesis::bootstrap::race(&mut cluster, &mut rng).await?;
+        nemesis::bootstrap_kills::race(&mut cluster, &mut rng).await?;
     } else {
         cluster.local.start_all()?;
     }
@@ -183,7 +184,7 @@ fn queue_entries(requirements: Requirements) -> usize {
 fn settings(requirements: Requirements) -> String {
     let mut toml = format!(
         "[queue]\nentries_max = {}\nsender_ids_max = \
-         {SENDER_IDS}\n[raft]\nconsistency_check_interval_ms = 20000\n",
+         {SENDER_DEDUP_ENTRIES}\n[raft]\nconsistency_check_interval_ms = 20000\n",
         queue_entries(requirements)
     );
     if requirements.wan {
@@ -349,7 +350,7 @@ async fn drain(ctx: &FaultContext, servers: &Servers, participants: &Participant
     .map(std::slice::from_ref);
     let users = participants
         .devices
-        .chunk_by(|one, next| one.user == next.user);
+        .chunk_by(|previous, next| previous.user == next.user);
     for devices in users.chain(special_users) {
         let user = &devices[0].user;
         let description = format!("the queue of {user} is empty");

@@ -5,7 +5,7 @@ use roost_client::{AccountClient, Accounts, Credentials, Trust};
 
 use crate::test_cluster::TestCluster;
 use crate::workload::{MediaUser, MediaWorkload, SdkWorkload, XmppPair};
-use crate::xmpp::Account;
+use crate::xmpp_client::Account;
 
 /// Number of users in the main workload.
 const USERS: u32 = 10;

@@ -14,10 +14,10 @@ use super::{Options, fault_stats};
 use crate::checker::{Subject, Violation};
 use crate::history::{ClientId, Device, Event, Record};
 
-/// Number of violations in the report, and of related events shown for each.
+/// Maximum number of violations in the report, and of related events shown for each violation.
 const VIOLATIONS_SHOWN: usize = 20;
 const CONTEXT_EVENTS: usize = 30;
-/// Maximum distance in seqs from a violation for an entry to be shown.
+/// Maximum distance, in seqs, between a violation's entry and the other entries shown with it.
 const CONTEXT_SEQS: u64 = 3;
 /// Number of outages listed.
 const OUTAGES_SHOWN: usize = 10;
@@ -227,13 +227,13 @@ fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Resu
     ];
     page += &render_chart(&latencies, &verdict.faults, seconds.len());
     render_faults(&mut page, verdict)?;
-    page += "<h2>Longest times without an answer from a shard with a \
+    page += "<h2>Longest times without a response from a shard with a \
          majority</h2><table><tr><th>shard<th>at s<th>ms</tr>";
     for window in &verdict.windows {
-        let at = window.at_ms as f64 / 1000.0;
+        let at_seconds = window.at_ms as f64 / 1000.0;
         write!(
             page,
-            "<tr><td>{}<td>{at:.1}<td>{}</tr>",
+            "<tr><td>{}<td>{at_seconds:.1}<td>{}</tr>",
             window.shard, window.ms
         )?;
     }
@@ -296,10 +296,10 @@ fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usiz
             if stats.majority { "#fed" } else { "#fbb" },
             escape_html(&stats.fault)
         );
-        let at = x(from) + 3.0;
+        let label_x = x(from) + 3.0;
         svg += &format!(
-            "<text x='{at:.1}' y='16' font-size='9' fill='#963' transform='rotate(90 {at:.1} \
-             16)'>{}</text>",
+            "<text x='{label_x:.1}' y='16' font-size='9' fill='#963' transform='rotate(90 \
+             {label_x:.1} 16)'>{}</text>",
             escape_html(&stats.fault)
         );
     }
@@ -410,8 +410,8 @@ mod tests {
     use crate::checker;
     use crate::history::{Digest, MessageRef};
 
-    /// The report shows only the violating message, not another with the same id. Two devices send
-    /// "a" to one recipient, and one of the messages is lost.
+    /// The report shows only the events of the violating message, not those of another message with
+    /// the same id. Two devices send "a" to one recipient, and one of the messages is lost.
     #[test]
     fn shows_only_events_related_to_violation() -> Result<()> {
         let device = |user: &str| Device {
@@ -467,9 +467,13 @@ mod tests {
             .collect();
         let violations = checker::check(&history);
         assert_eq!(violations.len(), 1, "{violations:?}");
-        let related = related_events(&history, &violations[0])?;
-        assert_eq!(related.lines().count(), 2, "{related}");
-        assert!(related.lines().all(|line| line.contains("\"client\":1")));
+        let related_lines = related_events(&history, &violations[0])?;
+        assert_eq!(related_lines.lines().count(), 2, "{related_lines}");
+        assert!(
+            related_lines
+                .lines()
+                .all(|line| line.contains("\"client\":1"))
+        );
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Cluster requirements of faults.
+//! The cluster setup that each fault requires.
 
 /// Setup that is required before the nodes start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,12 +22,12 @@ pub struct Requirements {
     /// Syncs that can be delayed.
     pub slow_syncs: bool,
     /// Spare hosts for nodes that join later, and a zone for each node. Only three nodes bootstrap
-    /// the cluster. Such a fault changes the cluster for all later faults.
+    /// the cluster. A membership fault changes the cluster for all later faults.
     pub membership: bool,
 }
 
 impl Requirements {
-    /// Returns the combined requirements of both.
+    /// Returns the requirements that satisfy both `self` and `other`.
     #[must_use]
     pub fn union(self, other: Self) -> Self {
         Self {

@@ -194,15 +194,15 @@ const SETS: &[(&str, &str, &[&str])] = &[
 pub fn parse(name: &str) -> Option<Scenario> {
     let mut faults = Vec::new();
     for part in name.split('+') {
-        let mut found = match part {
+        let mut specs = match part {
             ROOTLESS => expand(SMOKE),
             _ => expand(part),
         };
-        found.retain(|spec| part != ROOTLESS || !spec.requirements.root);
-        if found.is_empty() {
+        specs.retain(|spec| part != ROOTLESS || !spec.requirements.root);
+        if specs.is_empty() {
             return None;
         }
-        faults.extend(found);
+        faults.extend(specs);
     }
     Some(Scenario {
         name: name.to_owned(),
@@ -264,20 +264,23 @@ mod tests {
         assert_eq!(rootless, Some((35, 0)));
         assert!(parse("no-such-thing").is_none());
         // The scenarios that `cargo xtask test` runs.
-        let regular = parse(
+        let regular_faults = parse(
             "smoke+wan+kill-half+kill-minority+pair+triple+backup-restore+mixed-versions+membership",
         )
-        .map(|regular| regular.faults);
-        let regular = regular.unwrap_or_default();
+        .map(|regular_faults| regular_faults.faults);
+        let regular_faults = regular_faults.unwrap_or_default();
         for spec in FAULTS {
             assert!(
-                regular.iter().any(|fault| fault.name == spec.name),
+                regular_faults.iter().any(|fault| fault.name == spec.name),
                 "{}",
                 spec.name
             );
         }
-        let both = parse("links+kill-one*2");
-        assert_eq!(both.map(|both| both.faults.len()), Some(5));
+        let combined_scenario = parse("links+kill-one*2");
+        assert_eq!(
+            combined_scenario.map(|combined_scenario| combined_scenario.faults.len()),
+            Some(5)
+        );
         assert!(parse("links+no-such-thing").is_none());
     }
 }

@@ -22,7 +22,7 @@ const INJECTIONS_MAX: usize = 10;
 /// Polling interval while a fault is active.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of messages accepted before the first fault and between faults.
-const QUIET_ACCEPTED: u64 = 500;
+const QUIET_PERIOD_MESSAGES: u64 = 500;
 
 pub(super) async fn run_faults(
     options: &Options,
@@ -51,13 +51,13 @@ pub(super) async fn run_faults(
 
 /// Waits until the workload has made some progress without a fault.
 async fn wait_quiet_period(workload: &Workload) -> Result<()> {
-    let before = workload.progress().accepted();
+    let baseline = workload.progress().accepted();
     poll_until(
         LIVENESS_TIMEOUT,
         "messages accepted without a fault",
         async || {
             ensure!(!workload.has_failed(), "the load ended too early");
-            Ok((workload.progress().accepted() >= before + QUIET_ACCEPTED).then_some(()))
+            Ok((workload.progress().accepted() >= baseline + QUIET_PERIOD_MESSAGES).then_some(()))
         },
     )
     .await
@@ -69,10 +69,10 @@ async fn run_fault(
     workload: &Workload,
     spec: FaultSpec,
 ) -> Result<()> {
-    let before = Traffic::sample(workload);
+    let baseline = Traffic::sample(workload);
     for _ in 0..INJECTIONS_MAX {
         inject_and_heal(options, ctx, workload, spec).await?;
-        if !spec.build().is_self_healing() || Traffic::sample(workload).is_enough_since(before) {
+        if !spec.build().is_self_healing() || Traffic::sample(workload).is_enough_since(baseline) {
             return Ok(());
         }
     }
@@ -109,8 +109,9 @@ async fn inject_and_heal(
     ctx.cluster
         .history
         .record(Event::FaultVerified { proof: evidence });
-    let held = if fault.is_self_healing() {
-        // Waiting after the repair would count fault-free time.
+    let hold_result = if fault.is_self_healing() {
+        // Do not hold a self-healing fault, because the time after the repair would count as time
+        // under the fault.
         Ok(())
     } else {
         hold_fault(options, ctx, workload, fault.as_mut()).await
@@ -118,7 +119,7 @@ async fn inject_and_heal(
     ctx.cluster.history.record(Event::FaultEnded);
     // Heal even after a failure, so that later errors have only one possible cause.
     fault.heal(ctx).await.context("failed to heal the fault")?;
-    held.context("while the fault was active")?;
+    hold_result.context("while the fault was active")?;
     let start = Instant::now();
     with_timeout(
         RECOVERY_TIMEOUT,
@@ -149,9 +150,9 @@ impl Traffic {
         }
     }
 
-    fn is_enough_since(self, before: Self) -> bool {
-        self.accepted - before.accepted >= LIVENESS_ACCEPTED_MIN
-            && self.delivered - before.delivered >= LIVENESS_DELIVERED_MIN
+    fn is_enough_since(self, baseline: Self) -> bool {
+        self.accepted - baseline.accepted >= LIVENESS_ACCEPTED_MIN
+            && self.delivered - baseline.delivered >= LIVENESS_DELIVERED_MIN
     }
 }
 
@@ -164,12 +165,12 @@ async fn hold_fault(
     fault: &mut dyn Fault,
 ) -> Result<()> {
     let start = Instant::now();
-    let before = Traffic::sample(workload);
+    let baseline = Traffic::sample(workload);
     loop {
-        let done = fault.advance(ctx).await?;
+        let is_done = fault.advance(ctx).await?;
         let now = Traffic::sample(workload);
-        let is_live = !fault.keeps_majority() || now.is_enough_since(before);
-        if done && is_live && start.elapsed() >= options.hold {
+        let is_live = !fault.keeps_majority() || now.is_enough_since(baseline);
+        if is_done && is_live && start.elapsed() >= options.hold {
             return Ok(());
         }
         if workload.has_failed() {
@@ -179,8 +180,8 @@ async fn hold_fault(
             start.elapsed() < options.hold + LIVENESS_TIMEOUT,
             "insufficient traffic: {} accepted and {} delivered in {:?}, expected at least \
              {LIVENESS_ACCEPTED_MIN} and {LIVENESS_DELIVERED_MIN}",
-            now.accepted - before.accepted,
-            now.delivered - before.delivered,
+            now.accepted - baseline.accepted,
+            now.delivered - baseline.delivered,
             start.elapsed()
         );
         sleep(POLL_INTERVAL).await;

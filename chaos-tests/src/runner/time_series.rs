@@ -9,7 +9,7 @@ use crate::history::{Event, Record};
 #[must_use]
 pub fn per_second(history: &[Record]) -> Vec<Sample> {
     let mut samples: Vec<Sample> = Vec::new();
-    let mut sent = BTreeMap::new();
+    let mut send_times = BTreeMap::new();
     let mut latencies: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
     for record in history {
         let second = (record.at_us / 1_000_000) as usize;
@@ -18,11 +18,11 @@ pub fn per_second(history: &[Record]) -> Vec<Sample> {
         }
         match &record.event {
             Event::Sent { client, to, id, .. } if is_timed(to) => {
-                sent.insert((*client, to.as_str(), id.as_str()), record.at_us);
+                send_times.insert((*client, to.as_str(), id.as_str()), record.at_us);
             }
             Event::Accepted { client, to, id, .. } => {
                 samples[second].accepted += 1;
-                if let Some(sent_at_us) = sent.remove(&(*client, to.as_str(), id.as_str())) {
+                if let Some(sent_at_us) = send_times.remove(&(*client, to.as_str(), id.as_str())) {
                     latencies
                         .entry(second)
                         .or_default()

@@ -17,7 +17,7 @@ const UNAVAILABLE_MAX_MS: u64 = 30_000;
 const FAILOVER_UNAVAILABLE_MAX_MS: u64 = 10_000;
 const FAILOVER_FAULTS: [&str; 4] = ["kill-one", "kill-leader", "pause-leader", "isolate-leader"];
 /// Limit on the 99th percentile of the time until a dead leader's shards accept messages again
-/// (C8). Enforced once there are [`KILLS_MIN`] kills.
+/// (C8). Enforced only for runs with at least [`KILLS_MIN`] kills.
 const FAILOVER_P99_MAX_MS: u64 = 2_000;
 const KILLS_MIN: usize = 100;
 /// Maximum length of the scenario name within the name of its report directory.

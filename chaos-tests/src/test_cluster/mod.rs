@@ -4,9 +4,9 @@
 //! [`TestCluster::finish`] removes the directory with the node logs, data and history. Otherwise
 //! the directory is kept and its path is printed.
 
-mod memory;
-mod secrets;
-mod servers;
+mod endpoints;
+mod memory_usage;
+mod secret_leaks;
 mod setup;
 mod shards;
 
@@ -25,8 +25,8 @@ use roost_local::{Cluster, Config};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::secrets::Secrets;
-pub use self::servers::Servers;
+pub use self::endpoints::Servers;
+use self::secret_leaks::Secrets;
 pub use self::setup::Setup;
 pub use self::shards::shard_of;
 use crate::checker;
@@ -40,7 +40,7 @@ pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// File that holds the TLS keys of peer connections.
 const KEY_LOG: &str = "keys";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of violations to print. All of them can be found from the history.
+/// Maximum number of violations to print. The rest can be recomputed from the history.
 const VIOLATIONS_SHOWN: usize = 20;
 
 /// A cluster under test.
@@ -86,9 +86,9 @@ impl TestCluster {
             .toml(setup.toml);
         let mut trust = Trust::System;
         if setup.tls {
-            let generated = Certificate::generate(directory.path(), 90)?;
-            config = config.tls(&generated.certificate, generated.key);
-            trust = Trust::File(generated.certificate);
+            let tls_files = Certificate::generate(directory.path(), 90)?;
+            config = config.tls(&tls_files.certificate, tls_files.key);
+            trust = Trust::File(tls_files.certificate);
         }
         let mut cluster = Cluster::prepare(configure(config))?;
         let keys = directory.path().join(KEY_LOG);
@@ -160,14 +160,14 @@ impl TestCluster {
     /// Fails if the cluster rejects the request.
     pub async fn add_device(&self, user: &str, name: &str) -> Result<Credentials> {
         let key = Credentials::generate_key();
-        let added = self
+        let response = self
             .admin()?
             .add_device(user, name, key.clone())
             .await
             .with_context(|| format!("failed to add device {name} for {user}"))?;
         let credentials = Credentials {
             user: user.to_owned(),
-            device: added.device,
+            device: response.device,
             device_name: name.to_owned(),
             key,
         };
@@ -186,8 +186,8 @@ impl TestCluster {
         let device = device(credentials);
         self.history.record(Event::DeviceRemoved { device });
         let admin = self.admin()?;
-        let removed = admin.remove_device(&credentials.user, &credentials.device_name);
-        removed.await.context("failed to remove the device")
+        let request = admin.remove_device(&credentials.user, &credentials.device_name);
+        request.await.context("failed to remove the device")
     }
 
     /// Returns options for a client that may connect to any node.

@@ -127,8 +127,8 @@ impl TestCluster {
     }
 }
 
-/// Returns the shard of a user by the documented hash: the top bits of XXH3-64 over the id's UTF-8
-/// bytes. `shards` must be a power of two.
+/// Returns the shard of a user, computed with the documented hash: the top bits of XXH3-64 over the
+/// id's UTF-8 bytes. `shards` must be a power of two.
 #[must_use]
 pub fn shard_of(user: &str, shards: u32) -> u32 {
     match shards.trailing_zeros() {

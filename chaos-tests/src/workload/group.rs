@@ -1,6 +1,6 @@
 //! A group in which three users send messages while a fourth repeatedly joins and leaves. Every
-//! user who is a member when a message is accepted must receive it exactly once, and all must
-//! receive messages in the same order.
+//! user who is a member when a message is accepted must receive it exactly once, and all members
+//! must receive messages in the same order.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -72,11 +72,11 @@ impl GroupWorkload<'_> {
             guest: user(self.guest),
         };
         let guest = Client::connect(attach(self.guest))?;
-        let writing = async {
-            let writing = clients
+        let writers_done = async {
+            let writers_done = clients
                 .iter()
                 .map(|client| self.send_until_stopped(client, &stop));
-            let (sent, ()) = try_join(try_join_all(writing), self.toggle_guest(&stop)).await?;
+            let (sent, ()) = try_join(try_join_all(writers_done), self.toggle_guest(&stop)).await?;
             // A sender does not receive its own message, so two members must send the marker.
             for client in &clients[..2] {
                 self.send_one(client, END_MARKER).await?;
@@ -88,10 +88,10 @@ impl GroupWorkload<'_> {
             )
         };
         let end_markers = [1, 1].into_iter().chain(std::iter::repeat(2));
-        let listening = clients.iter().zip(end_markers);
-        let listening = listening.map(|(client, end_markers)| listen(&group, client, end_markers));
-        let listening = try_join(try_join_all(listening), listen(&group, &guest, 2));
-        let (sent, (logs, guest_log)) = try_join(writing, listening).await?;
+        let listeners = clients.iter().zip(end_markers);
+        let listeners = listeners.map(|(client, end_markers)| listen(&group, client, end_markers));
+        let listeners = try_join(try_join_all(listeners), listen(&group, &guest, 2));
+        let (sent, (logs, guest_log)) = try_join(writers_done, listeners).await?;
         for client in clients.into_iter().chain([guest]) {
             client.close().await;
         }
@@ -124,8 +124,8 @@ impl GroupWorkload<'_> {
     }
 
     async fn send_one(&self, client: &Client, body: &'static [u8]) -> Result<(u64, String)> {
-        let sending = client.send(self.group, body, SendOptions::default());
-        let response = timeout(DELIVERY_TIMEOUT, async { sending.await?.await }).await;
+        let request = client.send(self.group, body, SendOptions::default());
+        let response = timeout(DELIVERY_TIMEOUT, async { request.await?.await }).await;
         let response = response.context("the group did not accept a message in time")??;
         let message_ref = response.message_ref;
         let message_ref = message_ref

@@ -57,10 +57,13 @@ impl MediaWorkload {
             self.send(servers, directory.path(), stop),
             self.save(servers, directory.path()),
         );
-        let (sent, saved) = futures::try_join!(sending, saving)?;
-        ensure!(sent == saved, "only {saved} of {sent} files arrived");
-        ensure!(sent >= FILES_MIN, "only {sent} files were sent");
-        Ok(sent)
+        let (sent_count, saved_count) = futures::try_join!(sending, saving)?;
+        ensure!(
+            sent_count == saved_count,
+            "only {saved_count} of {sent_count} files arrived"
+        );
+        ensure!(sent_count >= FILES_MIN, "only {sent_count} files were sent");
+        Ok(sent_count)
     }
 
     async fn send(
@@ -72,14 +75,14 @@ impl MediaWorkload {
         let (path, to) = (directory.join("video.mp4"), &*self.receiver.device.user);
         let client = Client::connect(servers.options(&self.sender.device))?;
         let mut rng = StdRng::seed_from_u64(self.seed);
-        for sent in 1.. {
+        for sent_count in 1.. {
             let is_last = *stop.borrow();
             let mut content = vec![0; rng.random_range(1..=BYTES_MAX)];
             rng.fill_bytes(&mut content);
             std::fs::write(&path, content)?;
-            let uploaded =
+            let upload =
                 retry_transfer(async || self.sender.account.upload(&path, to, |_, _| ()).await);
-            let mut file = uploaded.await.context("an upload failed")?;
+            let mut file = upload.await.context("an upload failed")?;
             if is_last {
                 file.caption = END_MARKER.to_owned();
             }
@@ -90,10 +93,10 @@ impl MediaWorkload {
             ensure!(response.error.is_none(), "rejected: {:?}", response.error);
             if is_last {
                 client.close().await;
-                return Ok(sent);
+                return Ok(sent_count);
             }
-            // Send the first files without delay, because a short run has little time for them.
-            if sent >= FILES_MIN {
+            // Send the first files without delay, so that even a short run reaches `FILES_MIN`.
+            if sent_count >= FILES_MIN {
                 sleep(SEND_INTERVAL).await;
             }
         }
@@ -103,7 +106,7 @@ impl MediaWorkload {
     async fn save(&self, servers: &Servers, directory: &Path) -> Result<u64> {
         let options = servers.options(&self.receiver.device);
         let client = Client::connect(options.attach(AttachOptions::default()))?;
-        let (mut entries, mut saved) = (client.entries(), 0);
+        let (mut entries, mut saved_count) = (client.entries(), 0);
         loop {
             let incoming = timeout(DELIVERY_TIMEOUT * 2, entries.next()).await;
             let incoming = incoming.context("a message with a file did not arrive")?;
@@ -121,14 +124,14 @@ impl MediaWorkload {
                 std::fs::remove_file(
                     path.context("failed to download the file of an accepted message")?,
                 )?;
-                saved += 1;
+                saved_count += 1;
                 is_last = file.caption == END_MARKER;
             }
             client.ack(incoming.cursor());
             if is_last {
                 client.acked(incoming.cursor()).await?;
                 client.close().await;
-                return Ok(saved);
+                return Ok(saved_count);
             }
         }
     }

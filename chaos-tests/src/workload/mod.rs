@@ -7,16 +7,16 @@
 //! deadline. At the deadline it records the devices as drained, so that the checker reports the
 //! missing messages.
 //!
-//! [`Workload`] runs until it is stopped, and some of its devices misbehave: they resend messages,
-//! read slowly, or crash before acking. Further workloads cover expiry and full queues
-//! ([`OfflineUsers`]), read marks ([`Reader`]), sign-up and lost devices ([`SignUpWorkload`]), XMPP
-//! ([`XmppPair`]), groups ([`GroupWorkload`]), files ([`MediaWorkload`]) and the TypeScript SDK
-//! ([`SdkWorkload`]).
+//! [`Workload`] is the continuous variant: it runs until it is stopped, and some of its devices
+//! misbehave by resending messages, reading slowly, or crashing before they ack. Additional
+//! workloads cover expiry and full queues ([`OfflineUsers`]), read marks ([`Reader`]), sign-up and
+//! lost devices ([`SignUpWorkload`]), XMPP ([`XmppPair`]), groups ([`GroupWorkload`]), files
+//! ([`MediaWorkload`]) and the TypeScript SDK ([`SdkWorkload`]).
 
 mod group;
 mod media;
 mod offline_users;
-mod reader;
+mod read_receipts;
 mod receiver;
 mod sdk;
 mod sender;
@@ -34,7 +34,7 @@ pub use media::{MediaUser, MediaWorkload};
 pub use offline_users::OfflineUsers;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-pub use reader::Reader;
+pub use read_receipts::Reader;
 use roost_client::Credentials;
 pub use sdk::SdkWorkload;
 pub use sign_up::SignUpWorkload;
@@ -46,8 +46,8 @@ pub use xmpp_pair::XmppPair;
 use crate::history::History;
 use crate::test_cluster::Servers;
 
-/// Longer than any fault plus its recovery. A message that has not arrived by then is considered
-/// lost.
+/// Timeout for a delivery, longer than any fault plus its recovery. A message that has not arrived
+/// by then is considered lost.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Configuration of a workload.
@@ -99,7 +99,7 @@ struct SharedState {
     servers: Servers,
     /// Number of messages accepted for each user.
     accepted_by_user: BTreeMap<String, AtomicU64>,
-    senders_left: watch::Sender<usize>,
+    active_senders: watch::Sender<usize>,
     /// Set when the senders must stop. Holds the deadline for every device to receive every
     /// message.
     stop: watch::Receiver<Option<Instant>>,
@@ -146,8 +146,8 @@ impl Workload {
         config: WorkloadConfig,
         rate: Option<f64>,
     ) -> Self {
-        let (stop, stopped) = watch::channel(None);
-        let mut shared = SharedState::new(history, servers, devices, config, stopped);
+        let (stop, stop_rx) = watch::channel(None);
+        let mut shared = SharedState::new(history, servers, devices, config, stop_rx);
         shared.rate = rate.map(|rate| rate / devices.len() as f64);
         shared.misbehave = true;
         let progress = Arc::clone(&shared.progress);
@@ -196,8 +196,8 @@ async fn run_devices(shared: Arc<SharedState>, devices: Vec<Credentials>) -> Res
             Ok(count) => received += count,
             // The other devices must still record what they have not received.
             Err(error) if shared.time_left().is_zero() => drop(deadline_error.get_or_insert(error)),
-            // The first failure aborts the run, because that client's messages would never be
-            // complete.
+            // The first failure aborts the run, because the other devices would wait forever for
+            // the failed client's messages.
             Err(error) => return Err(error),
         }
     }
@@ -229,7 +229,7 @@ impl SharedState {
                 .iter()
                 .map(|device| (device.user.clone(), AtomicU64::new(0)))
                 .collect(),
-            senders_left: watch::Sender::new(devices.len()),
+            active_senders: watch::Sender::new(devices.len()),
             stop,
             progress: Arc::default(),
             deadline: Instant::now() + config.timeout,

@@ -40,7 +40,7 @@ pub struct OfflineUsers<'a> {
     pub writer: &'a Credentials,
     /// The user whose messages expire.
     pub expiring_user: &'a Credentials,
-    /// The user whose queue the sender fills up to its share.
+    /// The user in whose queue the sender exhausts its share.
     pub full_queue_user: &'a Credentials,
     /// Queue limit, in entries.
     pub entries_max: usize,
@@ -49,9 +49,9 @@ pub struct OfflineUsers<'a> {
 }
 
 impl OfflineUsers<'_> {
-    /// Until `stop` is set, repeatedly fills the sender's share of one queue, and lets messages in
-    /// the other expire until the sender is notified. Finally, both users come online and receive
-    /// what is left.
+    /// Until `stop` is set, repeatedly fills the sender's share of one user's queue, and lets
+    /// messages in the other user's queue expire and waits for the expiry receipts. Finally, both
+    /// users come online and receive the remaining messages.
     ///
     /// # Errors
     /// Fails if a response is wrong or does not arrive in time.
@@ -106,8 +106,8 @@ impl OfflineUsers<'_> {
         let (mut pending, mut responses) = (FuturesUnordered::new(), Vec::new());
         for number in 0..self.entries_max * 5 / 8 + EXCESS_MESSAGES {
             let id = format!("full-{round}-{number}");
-            let sent = writer.send(&self.full_queue_user.user, &id, vec![1; 32], None);
-            pending.push(writer.wait_response(sent.await?, self.timeout));
+            let submission = writer.send(&self.full_queue_user.user, &id, vec![1; 32], None);
+            pending.push(writer.wait_response(submission.await?, self.timeout));
             if pending.len() >= PIPELINE {
                 responses.extend(pending.next().await.transpose()?);
             }
@@ -117,13 +117,13 @@ impl OfflineUsers<'_> {
             .iter()
             .filter(|response| response.is_accepted())
             .count();
-        let rejected = responses.iter().filter(|response| {
+        let rejections = responses.iter().filter(|response| {
             let error = response.error.as_ref();
             error.is_some_and(|error| error.code == Code::SenderQuota)
         });
         let share = self.entries_max / 2..self.entries_max * 5 / 8;
         ensure!(
-            share.contains(&accepted) && accepted + rejected.count() == responses.len(),
+            share.contains(&accepted) && accepted + rejections.count() == responses.len(),
             "a queue limited to {} entries accepted {accepted} of {} messages from one sender",
             self.entries_max,
             responses.len()
@@ -136,10 +136,10 @@ impl OfflineUsers<'_> {
         for number in 0..EXPIRING_MESSAGES {
             let id = format!("expiring-{round}-{number}");
             let ttl = Some(EXPIRING_TTL);
-            let sent = writer
+            let submission = writer
                 .send(&self.expiring_user.user, &id, vec![2; 32], ttl)
                 .await?;
-            responses.push(writer.wait_response(sent, self.timeout).await?);
+            responses.push(writer.wait_response(submission, self.timeout).await?);
         }
         for response in &responses {
             let receipt = writer

@@ -17,7 +17,7 @@ use crate::recording_client::{RecordingClient, record_drained};
 
 /// Maximum number of entries that a device receives before it goes offline.
 const SESSION_ENTRIES_MAX: usize = 100;
-/// The same limit in a continuous workload.
+/// Maximum number of entries per session in a continuous workload.
 const CONTINUOUS_SESSION_ENTRIES_MAX: usize = 1_000;
 /// Idle time after which a device goes offline.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -68,12 +68,12 @@ pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) 
 }
 
 fn is_complete(shared: &SharedState, device: &Credentials, state: &DeviceState) -> bool {
-    *shared.senders_left.borrow() == 0
+    *shared.active_senders.borrow() == 0
         && state.seen.len() as u64 >= shared.accepted_for(&device.user)
 }
 
-/// Goes online for some entries, then offline. May leave entries unacked, but only if new ones
-/// arrived.
+/// Connects, receives some entries, and goes offline. May leave entries unacked, but only if the
+/// session received new entries.
 async fn run_session(
     shared: &SharedState,
     rng: &mut StdRng,
@@ -99,7 +99,7 @@ async fn run_session(
         }
     };
     let client = RecordingClient::attach(&shared.history, shared.servers.options(device), attach)?;
-    let before = state.seen.len();
+    let seen_before = state.seen.len();
     // The server rejects an ack beyond what it has delivered in this session.
     let mut last_delivered = cursor;
     let mut max_wait = FIRST_ENTRY_TIMEOUT;
@@ -119,12 +119,13 @@ async fn run_session(
         if is_slow {
             sleep(SLOW_DELAY).await;
         }
-        // A slow reader must ack often because its window is small. Others must ack occasionally.
+        // A slow reader must ack often because its window is small. Other readers must ack
+        // occasionally.
         if is_slow || rng.random_bool(0.1) {
             client.ack_no_wait(cursor);
         }
     }
-    let has_new = state.seen.len() > before;
+    let has_new = state.seen.len() > seen_before;
     if shared.misbehave && has_new && rng.random_bool(0.2) {
         // Simulate a crash, which loses the outstanding acks.
         drop(client);
@@ -139,8 +140,8 @@ async fn run_session(
     Ok(())
 }
 
-/// Returns the next item, or `None` if none arrives within `max_wait` or nothing is missing after
-/// `last_delivered`, the last entry of this session.
+/// Returns the next item, or `None` if no item arrives within `max_wait` or if no more items are
+/// expected after `last_delivered`, the last entry delivered in this session.
 async fn next_incoming(
     shared: &SharedState,
     client: &RecordingClient,
@@ -149,20 +150,23 @@ async fn next_incoming(
     last_delivered: Option<Cursor>,
     max_wait: Duration,
 ) -> Option<Incoming> {
-    let mut senders_left = shared.senders_left.subscribe();
+    let mut senders_left = shared.active_senders.subscribe();
     let finished = async {
         // The watch's sender lives as long as the shared state.
-        let _ = senders_left.wait_for(|left| *left == 0).await;
+        let _ = senders_left.wait_for(|remaining| *remaining == 0).await;
         if !is_complete(shared, device, state) || last_delivered < state.cursor {
             std::future::pending::<()>().await;
         }
     };
-    let received = async {
+    let next_entry = async {
         tokio::select! {
             biased;
             incoming = timeout(max_wait, client.next()) => incoming.ok().flatten(),
             () = finished => None,
         }
     };
-    timeout_at(shared.deadline(), received).await.ok().flatten()
+    timeout_at(shared.deadline(), next_entry)
+        .await
+        .ok()
+        .flatten()
 }

@@ -1,5 +1,5 @@
-//! A device that sends through a series of clients, to users whose conversation has spare pipeline
-//! capacity.
+//! A device that sends through a series of clients. Each message goes to a user whose conversation
+//! has spare pipeline capacity.
 //!
 //! Each conversation has its own share of the pipeline, so an unresponsive shard does not delay
 //! messages to other shards.
@@ -33,7 +33,9 @@ const RESEND_PROBABILITY: f64 = 0.01;
 /// Sends all messages. Returns the number of entries received, which is always 0.
 pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) -> Result<u64> {
     let result = send_all(shared, index, device).await;
-    shared.senders_left.send_modify(|remaining| *remaining -= 1);
+    shared
+        .active_senders
+        .send_modify(|remaining| *remaining -= 1);
     result.with_context(|| format!("device {} of {}", device.device, device.user))?;
     Ok(0)
 }
@@ -42,7 +44,7 @@ async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Res
     let mut rng = shared.rng(1, index);
     let config = shared.config;
     let recipients = choose_recipients(shared, device);
-    let mut settling = FuturesUnordered::new();
+    let mut closing_clients = FuturesUnordered::new();
     for client in 0..config.clients {
         if shared.is_stopped() {
             break;
@@ -56,7 +58,7 @@ async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Res
         };
         let seed = rng.random();
         let responses = {
-            let mut sent = pin!(send_pipelined(
+            let mut send_task = pin!(send_pipelined(
                 shared,
                 &recording_client,
                 seed,
@@ -66,8 +68,8 @@ async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Res
             ));
             loop {
                 tokio::select! {
-                    responses = &mut sent => break responses?,
-                    Some(settled) = settling.next() => settled?,
+                    responses = &mut send_task => break responses?,
+                    Some(result) = closing_clients.next() => result?,
                 }
             }
         };
@@ -81,13 +83,13 @@ async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Res
         };
         // In a continuous workload, the next client does not wait for this client's receipts, which
         // may depend on a shard that is down.
-        settling.push(shutdown);
+        closing_clients.push(shutdown);
         if !shared.misbehave {
-            settling.next().await.transpose()?;
+            closing_clients.next().await.transpose()?;
         }
     }
-    while let Some(settled) = settling.next().await {
-        settled?;
+    while let Some(result) = closing_clients.next().await {
+        result?;
     }
     Ok(())
 }
@@ -95,21 +97,21 @@ async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Res
 /// Returns a device's recipients. In a continuous workload, these are its neighbors in the user
 /// list, so that conversations go both ways; otherwise, all other users.
 fn choose_recipients(shared: &SharedState, device: &Credentials) -> Vec<String> {
-    let mut others: Vec<String> = shared.accepted_by_user.keys().cloned().collect();
-    let own_index = others.iter().position(|user| *user == device.user);
+    let mut recipients: Vec<String> = shared.accepted_by_user.keys().cloned().collect();
+    let own_index = recipients.iter().position(|user| *user == device.user);
     if let Some(own_index) = own_index {
-        others.rotate_left(own_index);
-        others.remove(0);
+        recipients.rotate_left(own_index);
+        recipients.remove(0);
     }
-    if shared.misbehave && others.len() > RECIPIENTS_MAX {
-        let preceding = others.split_off(others.len() - RECIPIENTS_MAX / 2);
-        others.truncate(RECIPIENTS_MAX / 2);
-        others.extend(preceding);
+    if shared.misbehave && recipients.len() > RECIPIENTS_MAX {
+        let preceding = recipients.split_off(recipients.len() - RECIPIENTS_MAX / 2);
+        recipients.truncate(RECIPIENTS_MAX / 2);
+        recipients.extend(preceding);
     }
-    others
+    recipients
 }
 
-/// Sends `count` messages to random recipients and returns the responses to the accepted ones.
+/// Sends `count` messages to random recipients and returns the responses to the accepted messages.
 async fn send_pipelined(
     shared: &SharedState,
     recording_client: &RecordingClient,
@@ -126,19 +128,19 @@ async fn send_pipelined(
     let mut next_at = Instant::now();
     let mut number = 0;
     while number < count && !shared.is_stopped() {
-        let available: Vec<&str> = recipients
+        let candidates: Vec<&str> = recipients
             .iter()
             .map(String::as_str)
             .filter(|to| pending.get(to).is_none_or(|pending| *pending < share))
             .collect();
-        let may_send = !available.is_empty();
+        let may_send = !candidates.is_empty();
         tokio::select! {
             Some((to, response)) = in_flight.next() => {
                 *pending.entry(to).or_default() -= 1;
                 responses.extend(count_accepted(shared, response?)?);
             }
             () = sleep_until(next_at), if may_send => {
-                let to = available[rng.random_range(0..available.len())];
+                let to = candidates[rng.random_range(0..candidates.len())];
                 let mut body = vec![0; rng.random_range(1..=BODY_BYTES_MAX)];
                 rng.fill(&mut body[..]);
                 let resend = shared.misbehave && rng.random_bool(RESEND_PROBABILITY);
@@ -157,10 +159,10 @@ async fn send_pipelined(
 }
 
 /// Returns the time for the next send. Does not burst to catch up after a delay.
-fn next_send_time(shared: &SharedState, at: Instant) -> Instant {
+fn next_send_time(shared: &SharedState, previous: Instant) -> Instant {
     let now = Instant::now();
     match shared.rate {
-        Some(rate) => (at + Duration::from_secs_f64(1.0 / rate)).max(now),
+        Some(rate) => (previous + Duration::from_secs_f64(1.0 / rate)).max(now),
         None => now,
     }
 }
@@ -179,13 +181,13 @@ async fn send(
         .await?;
     if resend && response.is_accepted() {
         let pending = recording_client.send(to, id, body, None).await?;
-        let repeated = recording_client
+        let resend_response = recording_client
             .wait_response(pending, shared.time_left())
             .await?;
         ensure!(
-            repeated.message_ref == response.message_ref,
+            resend_response.message_ref == response.message_ref,
             "{id} was resent and got message ref {:?}, expected {:?}",
-            repeated.message_ref,
+            resend_response.message_ref,
             response.message_ref
         );
     }

@@ -1,5 +1,5 @@
-//! Users who sign up, guess PINs, link devices and lose them. The invariants are checked against
-//! the responses that they get.
+//! Users who sign up, guess PINs, and link and lose devices. The invariants are checked against the
+//! responses that the users receive.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -10,8 +10,8 @@ use roost_client::{AttachOptions, Client, Code, Credentials, Error};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::accounts::{Accounts, PinRequest};
-use crate::sms_inbox::SmsInbox;
+use crate::accounts_client::{Accounts, PinRequest};
+use crate::fake_sms_inbox::SmsInbox;
 use crate::test_cluster::{Servers, poll_until, with_timeout};
 
 /// Maximum number of wrong PINs per PIN request.
@@ -32,8 +32,8 @@ const OWNERS: usize = 4;
 /// be meaningful.
 const ACCOUNTS_MIN: usize = 10;
 const WRONG_PINS_MIN: usize = 2 * PIN_ATTEMPTS_MAX;
-const LINKED_MIN: usize = 5;
-const REJECTED_MIN: usize = 2;
+const LINKED_DEVICES_MIN: usize = 5;
+const REJECTED_REQUESTS_MIN: usize = 2;
 
 /// Users who do not have an account yet.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub struct SignUpWorkload<'a> {
     pub sms_inbox: &'a SmsInbox,
     /// The nodes, for sessions.
     pub servers: &'a Servers,
-    /// One client per network, in more than `DAILY_SMS_MAX` networks.
+    /// One client per source network. There are more than `DAILY_SMS_MAX` networks.
     pub clients: Vec<Accounts>,
     /// Number of phone numbers used so far.
     pub next_number: AtomicU32,
@@ -70,7 +70,7 @@ impl SignUpWorkload<'_> {
 
     async fn run_users(&self, stop: &watch::Receiver<bool>) -> Result<()> {
         let owners = (0..OWNERS).map(|_| repeat(stop, async || self.run_account_lifecycle().await));
-        let (owners, wrong, rejected) = futures::try_join!(
+        let (owners, wrong_pin_count, rejected_count) = futures::try_join!(
             async { try_join_all(owners).await.context("account owner") },
             async {
                 let guesses = repeat(stop, async || self.guess_pins().await);
@@ -90,13 +90,20 @@ impl SignUpWorkload<'_> {
             sms_count <= DAILY_SMS_MAX,
             "{sms_count} SMS messages were sent to one number"
         );
-        let (wrong, rejected) = (wrong.iter().sum(), rejected.iter().sum());
-        let linked = accounts.iter().filter(|account| account.has_linked());
+        let (wrong_pin_count, rejected_count) =
+            (wrong_pin_count.iter().sum(), rejected_count.iter().sum());
+        let linked = accounts
+            .iter()
+            .filter(|account| account.has_linked_device());
         check_totals([
             (accounts.len(), ACCOUNTS_MIN, "accounts"),
-            (linked.count(), LINKED_MIN, "linked devices"),
-            (wrong, WRONG_PINS_MIN, "wrong PINs"),
-            (rejected, REJECTED_MIN, "rejected PIN requests"),
+            (linked.count(), LINKED_DEVICES_MIN, "linked devices"),
+            (wrong_pin_count, WRONG_PINS_MIN, "wrong PINs"),
+            (
+                rejected_count,
+                REJECTED_REQUESTS_MIN,
+                "rejected PIN requests",
+            ),
         ])
     }
 
@@ -106,7 +113,7 @@ impl SignUpWorkload<'_> {
     }
 
     /// Requests a PIN and receives it. Returns `None` if the response was lost; the caller then
-    /// abandons the number, because it may get more than one PIN.
+    /// abandons the phone number, because it may receive more than one PIN.
     async fn request_pin(&self, phone: &str, index: usize) -> Result<Option<(PinRequest, String)>> {
         // Use a different network each time, because a network must wait between requests for the
         // same number.
@@ -118,7 +125,8 @@ impl SignUpWorkload<'_> {
         Ok(Some((request, pin)))
     }
 
-    /// Takes an account from its first device to a new phone.
+    /// Runs the lifecycle of an account: registers its first device, links and removes another
+    /// device, and moves the account to a new phone.
     async fn run_account_lifecycle(&self) -> Result<Option<Account>> {
         let phone = self.new_phone_number();
         let Some(device) = self.register(&phone, "phone", 0).await? else {
@@ -133,8 +141,8 @@ impl SignUpWorkload<'_> {
             self.remove(&account.device, &linked).await?;
             account.revoked.push(linked);
         }
-        if let Some(new) = self.register(&phone, "new-phone", 1).await? {
-            let replaced = std::mem::replace(&mut account.device, new);
+        if let Some(new_device) = self.register(&phone, "new-phone", 1).await? {
+            let replaced = std::mem::replace(&mut account.device, new_device);
             account.revoked.push(replaced);
         }
         self.check(&account).await?;
@@ -148,19 +156,19 @@ impl SignUpWorkload<'_> {
             return Ok(None);
         };
         let key = Credentials::generate_key();
-        let registered = self.clients[0].verify_pin(&request, &pin, name, &key);
-        let registered = registered.await?.map_err(rejection_error)?;
+        let registration = self.clients[0].verify_pin(&request, &pin, name, &key);
+        let registration = registration.await?.map_err(rejection_error)?;
         Ok(Some(Credentials {
             user: request.user,
-            device: registered.device,
+            device: registration.device,
             device_name: name.to_owned(),
             key,
         }))
     }
 
-    /// Submits the same link code from several devices concurrently and returns the one that was
-    /// added. Returns `None` if a lost request to create a code was applied late and replaced the
-    /// code.
+    /// Submits the same link code from several devices concurrently and returns the device that was
+    /// added. Returns `None` if an earlier, seemingly lost request to create a code was applied
+    /// late and replaced this code.
     async fn link(&self, owner: &Credentials) -> Result<Option<Credentials>> {
         let client = &self.clients[0];
         let code = client
@@ -198,16 +206,19 @@ impl SignUpWorkload<'_> {
         for session in &sessions {
             with_timeout(STEP_TIMEOUT, "a linked device's session", session.ready()).await??;
         }
-        let removed = self.clients[0].remove_device(owner, &device.device_name);
-        removed.await?.map_err(rejection_error)?;
+        let removal = self.clients[0].remove_device(owner, &device.device_name);
+        removal.await?.map_err(rejection_error)?;
         for session in &sessions {
-            let ended = with_timeout(
+            let end_reason = with_timeout(
                 STEP_TIMEOUT,
                 "the end of a removed device's session",
                 session.ended(),
             );
-            let ended = ended.await?;
-            ensure!(matches!(ended, Error::Unauthenticated(_)), "{ended}");
+            let end_reason = end_reason.await?;
+            ensure!(
+                matches!(end_reason, Error::Unauthenticated(_)),
+                "{end_reason}"
+            );
         }
         Ok(())
     }
@@ -268,14 +279,14 @@ impl SignUpWorkload<'_> {
             }
         };
         let codes = try_join_all(wrong_pins(&correct_pin).map(&submit)).await?;
-        let wrong = codes.iter().filter(|code| **code == Code::WrongPin).count();
+        let wrong_pin_count = codes.iter().filter(|code| **code == Code::WrongPin).count();
         ensure!(
-            wrong <= PIN_ATTEMPTS_MAX,
-            "one PIN request allowed {wrong} attempts"
+            wrong_pin_count <= PIN_ATTEMPTS_MAX,
+            "one PIN request allowed {wrong_pin_count} attempts"
         );
         let last = submit(correct_pin).await?;
         ensure!(last == Code::PinExpired, "the correct PIN got {last:?}");
-        Ok(Some(wrong))
+        Ok(Some(wrong_pin_count))
     }
 
     /// Requests a PIN for the same number from every network. Returns the number of rejections.
@@ -283,12 +294,15 @@ impl SignUpWorkload<'_> {
         let phone = self.new_phone_number();
         let requests = self.clients.iter().map(|client| {
             let request = async || Ok(client.request_pin(&phone).await);
-            poll_until(STEP_TIMEOUT, "an answer to a request for a PIN", request)
+            poll_until(STEP_TIMEOUT, "a response to the PIN request", request)
         });
         let responses = try_join_all(requests).await?;
         let rejections: Vec<Code> = responses.into_iter().filter_map(Result::err).collect();
-        let limited = rejections.iter().all(|code| *code == Code::TooManyRequests);
-        ensure!(limited, "PIN requests were rejected with {rejections:?}");
+        let is_rate_limited = rejections.iter().all(|code| *code == Code::TooManyRequests);
+        ensure!(
+            is_rate_limited,
+            "PIN requests were rejected with {rejections:?}"
+        );
         let accepted = self.clients.len() - rejections.len();
         ensure!(
             accepted <= DAILY_SMS_MAX,
@@ -299,7 +313,7 @@ impl SignUpWorkload<'_> {
 }
 
 impl Account {
-    fn has_linked(&self) -> bool {
+    fn has_linked_device(&self) -> bool {
         let mut revoked = self.revoked.iter();
         revoked.any(|device| !device.device_name.ends_with("phone"))
     }

@@ -1,5 +1,6 @@
-//! One user sends to another, both over XMPP only. Their connections break, they reconnect to other
-//! nodes, and the sender resends unacked messages. Every acked message must arrive, in order.
+//! One user sends messages to another, and both use only XMPP. Their connections break, they
+//! reconnect to other nodes, and the sender resends unacked messages. Every acked message must
+//! arrive, in order.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::DELIVERY_TIMEOUT;
-use crate::xmpp::{Account, XmppClient, attribute};
+use crate::xmpp_client::{Account, XmppClient, attribute};
 
 /// Interval between messages.
 const SEND_INTERVAL: Duration = Duration::from_millis(20);
@@ -67,8 +68,8 @@ impl XmppPair {
     pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<u64> {
         let total = watch::Sender::new(None);
         let sending = async {
-            let sent = self.send(stop).await.context("the sender")?;
-            total.send_replace(Some(sent));
+            let sent_count = self.send(stop).await.context("the sender")?;
+            total.send_replace(Some(sent_count));
             Ok(())
         };
         let receiving = async { self.receive(&total).await.context("the receiver") };
@@ -91,11 +92,11 @@ impl XmppPair {
     }
 
     async fn send(&self, stop: watch::Receiver<bool>) -> Result<u64> {
-        let (mut sent, mut stopped_at) = (SendProgress::default(), None);
+        let (mut progress, mut stopped_at) = (SendProgress::default(), None);
         for attempt in 0.. {
             let result = timeout(
                 CONNECTION_LIFETIME,
-                self.send_session(attempt, &mut sent, &stop),
+                self.send_session(attempt, &mut progress, &stop),
             )
             .await;
             if let Ok(Ok(())) = result {
@@ -103,7 +104,7 @@ impl XmppPair {
             }
             if *stop.borrow() {
                 let stopped_at = stopped_at.get_or_insert_with(Instant::now);
-                let unacked = sent.next - sent.acked;
+                let unacked = progress.next - progress.acked;
                 ensure!(
                     stopped_at.elapsed() < DELIVERY_TIMEOUT,
                     "{unacked} messages are still unacked: {result:?}"
@@ -111,41 +112,41 @@ impl XmppPair {
             }
             sleep(RECONNECT_DELAY).await;
         }
-        Ok(sent.next)
+        Ok(progress.next)
     }
 
     /// Sends over one connection. Returns once `stop` is set and everything is acked.
     async fn send_session(
         &self,
         attempt: usize,
-        sent: &mut SendProgress,
+        progress: &mut SendProgress,
         stop: &watch::Receiver<bool>,
     ) -> Result<()> {
         let mut client = self.connect(attempt, &self.sender).await?;
-        let first = sent.acked;
-        for number in first..sent.next {
+        let first = progress.acked;
+        for number in first..progress.next {
             client.send_raw(&self.format_message(number)).await?;
         }
         let mut next_at = Instant::now();
         loop {
             let is_stopped = *stop.borrow();
-            if is_stopped && sent.acked == sent.next {
+            if is_stopped && progress.acked == progress.next {
                 return client.send_raw("</stream:stream>").await;
             }
-            let may_send = !is_stopped && sent.next - sent.acked < WINDOW;
+            let may_send = !is_stopped && progress.next - progress.acked < WINDOW;
             tokio::select! {
                 element = client.read_element() => {
                     let element = element?;
                     if element.starts_with("<a ") {
                         let count: u64 = attribute(&element, "h").context("the ack has no count")?.parse()?;
-                        sent.acked = sent.acked.max(first + count);
+                        progress.acked = progress.acked.max(first + count);
                     } else if element.starts_with("<message") && element.contains("type='error'") {
                         bail!("rejected: {element}");
                     }
                 }
                 () = sleep_until(next_at), if may_send => {
-                    client.send_raw(&self.format_message(sent.next)).await?;
-                    sent.next += 1;
+                    client.send_raw(&self.format_message(progress.next)).await?;
+                    progress.next += 1;
                     next_at = Instant::now() + SEND_INTERVAL;
                 }
             }

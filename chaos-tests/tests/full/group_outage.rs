@@ -33,9 +33,9 @@ async fn receive_seqs(client: &Client, count: usize) -> Result<Vec<u64>> {
     Ok(seqs)
 }
 
-/// A member whose shard has no majority does not block other members, and receives everything
-/// exactly once and in order afterwards. Two of five nodes, both holding Bob's shard, are down for
-/// a minute. The shards of the group, Ann and Carol keep a majority.
+/// A member whose shard has no majority does not block other members, and afterwards receives every
+/// message exactly once and in order. Two of five nodes, both with a replica of Bob's shard, are
+/// down for a minute. The group's shard and the shards of Ann and Carol keep a majority.
 #[tokio::test]
 async fn unavailable_member_does_not_block_group() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(5).exclusive()).await?;
@@ -47,12 +47,12 @@ async fn unavailable_member_does_not_block_group() -> Result<()> {
             .unwrap_or_default()
     };
     let bob = "+15550002";
-    let down: BTreeSet<u16> = nodes_of(bob).into_iter().take(2).collect();
-    let keeps_majority = |user: &String| nodes_of(user).intersection(&down).count() < 2;
-    let mut others = (100..200)
+    let down_nodes: BTreeSet<u16> = nodes_of(bob).into_iter().take(2).collect();
+    let keeps_majority = |user: &String| nodes_of(user).intersection(&down_nodes).count() < 2;
+    let mut candidates = (100..200)
         .map(|n| format!("+15550{n}"))
         .filter(keeps_majority);
-    let (ann, carol) = (others.next(), others.next());
+    let (ann, carol) = (candidates.next(), candidates.next());
     let ann = cluster
         .add_device(&ann.context("found no suitable user")?, "phone")
         .await?;
@@ -70,43 +70,43 @@ async fn unavailable_member_does_not_block_group() -> Result<()> {
             break group;
         }
     };
-    let attached = |device| {
+    let attach_options = |device| {
         cluster
             .client_options(device)
             .attach(AttachOptions::default())
     };
     let (writer, reader) = (
         Client::connect(cluster.client_options(&ann))?,
-        Client::connect(attached(&carol))?,
+        Client::connect(attach_options(&carol))?,
     );
-    let bob_options = attached(&bob);
+    let bob_options = attach_options(&bob);
 
-    for node in &down {
+    for node in &down_nodes {
         cluster.kill(*node).await?;
     }
-    let (start, mut sent) = (Instant::now(), Vec::new());
+    let (start, mut sent_seqs) = (Instant::now(), Vec::new());
     while start.elapsed() < OUTAGE_DURATION {
-        let sending = writer.send(&group, "Is Bob here?", SendOptions::default());
-        let response = with_timeout(TIMEOUT, "the message is accepted", sending)
+        let request = writer.send(&group, "Is Bob here?", SendOptions::default());
+        let response = with_timeout(TIMEOUT, "the message is accepted", request)
             .await??
             .await?;
-        sent.push(response.message_ref.context("rejected")?.seq);
+        sent_seqs.push(response.message_ref.context("rejected")?.seq);
         sleep(SEND_INTERVAL).await;
     }
     ensure!(
-        receive_seqs(&reader, sent.len()).await? == sent,
+        receive_seqs(&reader, sent_seqs.len()).await? == sent_seqs,
         "Carol is missing messages"
     );
     println!(
         "{} messages sent while a member was unreachable",
-        sent.len()
+        sent_seqs.len()
     );
-    for node in &down {
+    for node in &down_nodes {
         cluster.restart(*node).await?;
     }
     let phone = Client::connect(bob_options)?;
     ensure!(
-        receive_seqs(&phone, sent.len()).await? == sent,
+        receive_seqs(&phone, sent_seqs.len()).await? == sent_seqs,
         "Bob is missing messages"
     );
     for client in [writer, reader, phone] {

@@ -2,11 +2,11 @@
 //!
 //! Run by `cargo xtask test --full`. `ROOST_BIN` names the binary under test.
 
-mod backup;
+mod backup_performance;
 mod group_outage;
 mod kills;
-mod memory;
 mod openapi;
 mod push_outage;
+mod queue_memory;
 mod saturation;
 mod trace;

@@ -3,12 +3,14 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::Cli;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use tokio::process::Command;
 
-/// The fuzzer does not require every schema-valid request to succeed, because a schema cannot
-/// express the maximum length of an encoded id.
+/// Script that runs the generated client and the fuzzer. The fuzzer does not require every
+/// schema-valid request to succeed, because a schema cannot express the maximum length of an
+/// encoded id.
 const SCRIPT: &str = r#"
     python3 -m venv "$TOOLS"
     . "$TOOLS/bin/activate"
@@ -32,7 +34,7 @@ assert get_message_status.sync("user:42", "a/1", client=client).status == "accep
 async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let grant = ["account", "token", "shop", "--scopes", "send,users,groups"];
-    let granted = Cli::new(&cluster.local, cluster.directory())?
+    let token_output = Cli::new(&cluster.local, cluster.directory())?
         .run(&grant)
         .await?;
     let status = Command::new("sh")
@@ -43,7 +45,7 @@ async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
             Path::new(env!("CARGO_TARGET_TMPDIR")).join("openapi"),
         )
         .env("API", format!("{}/api/v1", cluster.local.node(1).web_url()))
-        .env("TOKEN", granted.expect(cli::OK)?.stdout.trim())
+        .env("TOKEN", token_output.expect(cli_runner::OK)?.stdout.trim())
         .env("NO_PROXY", "127.0.0.1")
         .kill_on_drop(true)
         .status();

@@ -11,7 +11,8 @@ use roost_local::SmsSink;
 
 const PHONES: usize = 100;
 const OUTAGE_DURATION: Duration = Duration::from_secs(600);
-/// Maximum number of calls per phone during the outage. A node makes five, then backs off for 30 s.
+/// Maximum number of calls per phone during the outage. A node makes five attempts, then backs off
+/// for 30 s.
 const CALLS_MAX: usize = 100;
 /// Timeout for the last phone to be notified once the service is back.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(90);
@@ -20,8 +21,8 @@ const QUIET_PERIOD: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// No push notification is lost during a ten-minute outage of the push service, the service is not
-/// flooded during or after it, and each phone is notified once. A webhook rejects all calls for
-/// that long, while each of 100 offline phones has a message queued.
+/// flooded during or after the outage, and each phone is notified once. A webhook rejects all calls
+/// for ten minutes while each of 100 offline phones has a message queued.
 #[tokio::test]
 async fn push_notifications_survive_ten_minute_outage() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -42,22 +43,22 @@ async fn push_notifications_survive_ten_minute_outage() -> Result<()> {
         account
             .set_push_target(PushService::Webhook, &phone.user)
             .await?;
-        let sending = ann.send(&phone.user, "Are you there?", SendOptions::default());
-        with_timeout(TIMEOUT, "the message is accepted", sending)
+        let request = ann.send(&phone.user, "Are you there?", SendOptions::default());
+        with_timeout(TIMEOUT, "the message is accepted", request)
             .await??
             .await?;
         pending.insert(phone.user);
     }
     tokio::time::sleep(OUTAGE_DURATION).await;
-    let rejected = sink.rejected_count();
-    println!("{rejected} calls for {PHONES} phones while the service was down");
+    let rejected_calls = sink.rejected_count();
+    println!("{rejected_calls} calls for {PHONES} phones while the service was down");
     ensure!(
-        (PHONES..=PHONES * CALLS_MAX).contains(&rejected),
-        "{rejected} calls were rejected"
+        (PHONES..=PHONES * CALLS_MAX).contains(&rejected_calls),
+        "{rejected_calls} calls were rejected"
     );
     sink.reject_all(None);
     while !pending.is_empty() {
-        let push = with_timeout(PUSH_TIMEOUT, "a wake-up", sink.next_push()).await?;
+        let push = with_timeout(PUSH_TIMEOUT, "a push notification", sink.next_push()).await?;
         ensure!(
             pending.remove(&push.user),
             "{} was notified twice",

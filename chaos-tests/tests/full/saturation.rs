@@ -2,8 +2,8 @@
 //!
 //! Measured on two CPUs with 32 shards: no leader changes, even with ten other processes competing
 //! for CPU time. Leaders do change after bootstrap: a shard's first leader is arbitrary, and
-//! leadership is transferred to its preferred node a few seconds later. The test waits for this
-//! first.
+//! leadership is transferred to its preferred node a few seconds later. The test waits for these
+//! transfers before it starts the load.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -28,7 +28,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Leaders count as stable after this long without a change. Nodes transfer leadership 5 s after
 /// startup.
 const STABLE_PERIOD: Duration = Duration::from_secs(10);
-/// Each of the three nodes leads a third of the shards, including the meta shard.
+/// Minimum number of shards that each node leads. Each of the three nodes leads a third of the
+/// shards, including the meta shard.
 const LEADERS_PER_NODE: usize = SHARDS as usize / 3;
 /// Maximum number of leader changes under load. A busy machine may stall for longer than any
 /// timeout.
@@ -64,23 +65,26 @@ async fn saturated_nodes_keep_their_leaders() -> Result<()> {
         SETTLE_TIMEOUT,
         "leaders are balanced and stable",
         async || {
-            let mut led = BTreeMap::new();
+            let mut led_shards = BTreeMap::new();
             for shard in admin.status().await?.shards {
-                *led.entry(shard.leader).or_insert(0) += 1;
+                *led_shards.entry(shard.leader).or_insert(0) += 1;
             }
             let elections = count_elections(&cluster)?;
             if elections != last_change.get().0 {
                 last_change.set((elections, Instant::now()));
             }
-            let is_even = led.len() == 3 && led.values().all(|led| *led >= LEADERS_PER_NODE);
+            let is_even = led_shards.len() == 3
+                && led_shards
+                    .values()
+                    .all(|led_shards| *led_shards >= LEADERS_PER_NODE);
             Ok((is_even && last_change.get().1.elapsed() >= STABLE_PERIOD).then_some(()))
         },
     )
     .await?;
-    let before = count_elections(&cluster)?;
+    let initial_elections = count_elections(&cluster)?;
     let loads = pairs.iter().map(|(from, to)| send_load(&cluster, from, to));
     let accepted = try_join_all(loads).await?;
-    let changes = count_elections(&cluster)? - before;
+    let changes = count_elections(&cluster)? - initial_elections;
     let total: usize = accepted.iter().sum();
     println!("{changes} leader changes, {total} messages accepted in {LOAD_DURATION:?}");
     for ((_, receiver), accepted) in pairs.iter().zip(accepted) {

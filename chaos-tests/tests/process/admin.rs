@@ -5,7 +5,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use roost_admin_client::{Admin, AdminError};
-use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::Cli;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until};
 use roost_client::{Code, Credentials, ServerError};
 
@@ -21,11 +22,11 @@ fn expect_rejection<T>(response: Result<T, AdminError>) -> Result<ServerError> {
     rejection.with_context(|| format!("the error did not come from a server: {error}"))
 }
 
-/// Waits until a node has written an admin token other than `old` to its token file.
-async fn wait_for_new_token(file: &Path, old: &str) -> Result<String> {
+/// Waits until a node has written an admin token other than `old_token` to its token file.
+async fn wait_for_new_token(file: &Path, old_token: &str) -> Result<String> {
     poll_until(STEP_TIMEOUT, "a new token", async || {
         let token = fs::read_to_string(file)?;
-        Ok(Some(token.trim().to_owned()).filter(|token| token != old))
+        Ok(Some(token.trim().to_owned()).filter(|token| token != old_token))
     })
     .await
 }
@@ -41,7 +42,7 @@ async fn each_rejection_has_a_stable_code() -> Result<()> {
     let rejection = poll_until(STEP_TIMEOUT, "a node without a cluster", async || {
         let rejection = expect_rejection(early_admin.status().await)?;
         // Until the node is listening, the error comes from the client library.
-        let is_from_node = rejection.message.contains("waits for its cluster");
+        let is_from_node = rejection.message.contains("is waiting for its cluster");
         Ok(is_from_node.then_some(rejection))
     });
     let rejection = rejection.await?;
@@ -55,7 +56,7 @@ async fn each_rejection_has_a_stable_code() -> Result<()> {
     }
     cluster.local.wait_ready().await?;
     let admin = cluster.admin()?;
-    let unauthenticated = Admin::new(cluster.local.admin_urls(), "wrong")?;
+    let unauthenticated_admin = Admin::new(cluster.local.admin_urls(), "wrong")?;
     let add = async |user: &str, name: &str| {
         admin
             .add_device(user, name, Credentials::generate_key())
@@ -68,7 +69,7 @@ async fn each_rejection_has_a_stable_code() -> Result<()> {
     let permanent_errors = [
         (
             Code::Unauthenticated,
-            expect_rejection(unauthenticated.status().await)?,
+            expect_rejection(unauthenticated_admin.status().await)?,
         ),
         (
             Code::AlreadyExists,
@@ -94,35 +95,36 @@ async fn each_rejection_has_a_stable_code() -> Result<()> {
 }
 
 /// A leaked token is revoked on all nodes, including one that was down, and the attacker does not
-/// learn the new one. The audit log shows how the token was used, and that it was tried again.
+/// learn the new token. The audit log shows how the leaked token was used, and that it was tried
+/// again after the rotation.
 #[tokio::test]
 async fn admin_token_rotation_reaches_all_nodes() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(2)).await?;
-    let leaked = cluster.local.admin_token()?;
+    let leaked_token = cluster.local.admin_token()?;
     let roost = Cli::new(&cluster.local, cluster.directory())?
         .with_admin_server(cluster.local.node(1).admin_url());
     roost
         .run(&["account", "add", ANN, "--device", "phone"])
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
     cluster.kill(3).await?;
-    let changed = roost
+    let output = roost
         .run(&["admin-token", "change"])
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
     cluster.restart(3).await?;
     for node in cluster.local.nodes() {
-        let token = wait_for_new_token(&node.admin_token_file(), &leaked).await?;
-        ensure!(!changed.stdout.contains(&token));
+        let token = wait_for_new_token(&node.admin_token_file(), &leaked_token).await?;
+        ensure!(!output.stdout.contains(&token));
         Admin::new(vec![node.admin_url()], &token)?.status().await?;
-        let attacker = Admin::new(vec![node.admin_url()], &leaked)?;
+        let attacker = Admin::new(vec![node.admin_url()], &leaked_token)?;
         ensure!(expect_rejection(attacker.status().await)?.code == Code::Unauthenticated);
     }
 
     let listing = roost
         .run(&["account", "list", "--log-names"])
         .await?
-        .expect(cli::OK)?
+        .expect(cli_runner::OK)?
         .stdout;
     let log = fs::read_to_string(cluster.local.node(1).data_dir().join("admin.log"))?;
     let lines = log.lines().map(serde_json::from_str);
@@ -162,7 +164,7 @@ async fn recovery_does_not_reinstate_a_revoked_token() -> Result<()> {
         Ok(cluster.meta_replica_nodes().await.ok())
     });
     let holders = holders.await?;
-    let [stale, second, third] = holders[..] else {
+    let [stale_node, second, third] = holders[..] else {
         bail!("meta is on {holders:?}");
     };
     let fourth = (1..=4).find(|k| !holders.contains(k));
@@ -171,24 +173,24 @@ async fn recovery_does_not_reinstate_a_revoked_token() -> Result<()> {
     let roost = Cli::new(&cluster.local, cluster.directory())?
         .with_admin_server(&url)
         .token(Some(file.clone()));
-    let leaked = cluster.local.admin_token()?;
+    let leaked_token = cluster.local.admin_token()?;
 
-    cluster.kill(stale).await?;
+    cluster.kill(stale_node).await?;
     let change = roost.run(&["admin-token", "change"]).await?;
-    change.expect(cli::OK)?;
-    let token = wait_for_new_token(&file, &leaked).await?;
+    change.expect(cli_runner::OK)?;
+    let token = wait_for_new_token(&file, &leaked_token).await?;
     cluster.kill(second).await?;
     cluster.kill(third).await?;
-    cluster.local.node_mut(stale).start()?;
+    cluster.local.node_mut(stale_node).start()?;
 
     let lost = format!("node-{second},node-{third}");
     let recover = ["shard", "recover", "all", "--lost", &lost];
     poll_until(STEP_TIMEOUT, "a recovery", async || {
         let args = [&recover[..], &["--accept-data-loss"]].concat();
-        Ok((roost.run(&args).await?.code == cli::OK).then_some(()))
+        Ok((roost.run(&args).await?.code == cli_runner::OK).then_some(()))
     })
     .await?;
-    for url in [url, cluster.local.node(stale).admin_url()] {
+    for url in [url, cluster.local.node(stale_node).admin_url()] {
         // Only a node that has the recovered state reports the recovery.
         let admin = Admin::new(vec![url.clone()], &token)?;
         poll_until(
@@ -200,7 +202,7 @@ async fn recovery_does_not_reinstate_a_revoked_token() -> Result<()> {
             },
         )
         .await?;
-        let attacker = Admin::new(vec![url], &leaked)?;
+        let attacker = Admin::new(vec![url], &leaked_token)?;
         ensure!(expect_rejection(attacker.status().await)?.code == Code::Unauthenticated);
     }
     cluster.finish().await

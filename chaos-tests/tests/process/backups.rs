@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::backups::Backups;
-use roost_chaos_tests::cli::{self, Output};
-use roost_chaos_tests::test_cluster;
+use roost_chaos_tests::cli_runner::Output;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
+use roost_chaos_tests::{cli_runner, test_cluster};
 use roost_client::{
     AccountClient, Accounts, AttachOptions, Client, Credentials, Cursor, Error, File, Incoming,
     SendOptions,
@@ -50,27 +50,31 @@ async fn send(cluster: &TestCluster, from: &Credentials, to: &str, text: &str) -
             .await
     };
     ensure!(
-        with_timeout(STEP_TIMEOUT, "an answer", sent)
+        with_timeout(STEP_TIMEOUT, "a response", sent)
             .await??
             .is_accepted()
     );
     Ok(())
 }
 
-/// Receives and acknowledges messages up to the one with the text `last`, as a client that has
-/// stored these cursors, newest first. Returns their texts and the new cursor.
+/// Receives and acknowledges messages up to the one with the text `last`. The client resumes from
+/// the given cursors, which are ordered newest first. Returns the message texts and the new cursor.
 async fn receive(
     cluster: &TestCluster,
     device: &Credentials,
-    stored: &[Cursor],
+    stored_cursors: &[Cursor],
     last: &str,
 ) -> Result<(Vec<String>, Cursor)> {
     let attach = AttachOptions {
-        cursor: stored.first().copied(),
+        cursor: stored_cursors.first().copied(),
         ..AttachOptions::default()
     };
     let mut options = cluster.client_options(device).attach(attach);
-    options.seqs_before_jumps = stored.iter().skip(1).map(|cursor| cursor.seq).collect();
+    options.seqs_before_jumps = stored_cursors
+        .iter()
+        .skip(1)
+        .map(|cursor| cursor.seq)
+        .collect();
     let client = Client::connect(options)?;
     let (mut entries, mut texts) = (client.entries(), Vec::new());
     loop {
@@ -105,7 +109,7 @@ pub(crate) async fn restore(
     let output = backups
         .restore(cluster.local.node(1), options)
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
     cluster.restart(1).await?;
     Ok(output)
 }
@@ -124,7 +128,7 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
         cluster.add_device(ANN, "phone").await?,
         cluster.add_device(BOB, "phone").await?,
     );
-    let (stolen, carol) = (
+    let (stolen_device, carol) = (
         cluster.add_device(ANN, "laptop").await?,
         cluster.add_device(CAROL, "phone").await?,
     );
@@ -132,7 +136,10 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
     send(&cluster, &ann, BOB, "read since").await?;
     send(&cluster, &ann, CAROL, "waits").await?;
     let backups = Backups::create(&cluster).await?;
-    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
     poll_until(STEP_TIMEOUT, "the backup age metric", async || {
         cluster.metric(1, "roost_node_backup_age_seconds").await
     })
@@ -160,7 +167,7 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
         format!(r#"{log}{{"command":"block","account":"{BOB}","name":"{CAROL}"}}"#),
     )?;
 
-    for new in ["after the first restore", "after the second"] {
+    for new_text in ["after the first restore", "after the second"] {
         let output = restore(
             &mut cluster,
             &backups,
@@ -172,29 +179,32 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
             "{}",
             output.stdout
         );
-        let rejected = Client::connect(cluster.client_options(&stolen))?
+        let rejection = Client::connect(cluster.client_options(&stolen_device))?
             .ready()
             .await;
         ensure!(
-            matches!(rejected, Err(Error::Unauthenticated(_))),
-            "{rejected:?}"
+            matches!(rejection, Err(Error::Unauthenticated(_))),
+            "{rejection:?}"
         );
         send(&cluster, &carol, BOB, "blocked").await?;
-        send(&cluster, &ann, BOB, new).await?;
-        let (texts, cursor) = receive(&cluster, &bob, &cursors, new).await?;
+        send(&cluster, &ann, BOB, new_text).await?;
+        let (texts, cursor) = receive(&cluster, &bob, &cursors, new_text).await?;
         cursors.insert(0, cursor);
-        ensure!(texts == [new], "{texts:?}");
+        ensure!(texts == [new_text], "{texts:?}");
         ensure!(receive(&cluster, &carol, &[], "waits").await?.0 == ["waits"]);
-        let saved = account(&cluster, &bob)?
+        let saved_path = account(&cluster, &bob)?
             .download(ANN, &file, cluster.directory(), |_, _| ())
             .await?;
         ensure!(
-            fs::read(saved)? == file_content(FILE_BYTES),
+            fs::read(saved_path)? == file_content(FILE_BYTES),
             "the file has changed"
         );
     }
     // The restored cluster continues the old cluster's series of backups.
-    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
     cluster.finish().await
 }
 
@@ -210,7 +220,10 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
     )
     .await?;
     let backups = Backups::create(&cluster).await?;
-    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
     let target = TestCluster::prepare(setup(), |config| config)?;
     let node = target.local.node(1);
     let parts = [
@@ -224,18 +237,18 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
     );
     for part in parts {
         let original = fs::read(&part)?;
-        let mut flipped = original.clone();
-        flipped[original.len() / 2] ^= 1;
+        let mut corrupt_bytes = original.clone();
+        corrupt_bytes[original.len() / 2] ^= 1;
         for is_missing in [false, true] {
             if is_missing {
                 fs::remove_file(&part)?
             } else {
-                fs::write(&part, &flipped)?
+                fs::write(&part, &corrupt_bytes)?
             }
             let output = backups
                 .run(&["backup", "verify"], &[])
                 .await?
-                .expect(cli::REJECTED)?;
+                .expect(cli_runner::REJECTED)?;
             let (text, name) = (
                 output.stdout + &output.stderr,
                 part.strip_prefix(&backups.location)?,
@@ -244,7 +257,10 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
                 text.contains(&*name.to_string_lossy()) || text.contains("no complete backup"),
                 "{text}"
             );
-            backups.restore(node, &[]).await?.expect(cli::REJECTED)?;
+            backups
+                .restore(node, &[])
+                .await?
+                .expect(cli_runner::REJECTED)?;
             ensure!(
                 test_cluster::list_files(&node.data_dir())?.is_empty(),
                 "the failed restore wrote files"
@@ -255,11 +271,11 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
     backups
         .run(&["backup", "verify"], &[])
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
     backups
         .restore(node, &["--set", "cluster.shards=4"])
         .await?
-        .expect(cli::USAGE)?;
+        .expect(cli_runner::USAGE)?;
     // One corrupt file does not prevent restoring the accounts and messages.
     fs::write(
         list_objects(&backups, "files")?.pop().context("no file")?,
@@ -268,7 +284,7 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
     let output = backups
         .restore(node, &["--without-lost-files"])
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
     ensure!(
         output.stdout.contains("1 files are MISSING"),
         "{}",
@@ -277,14 +293,15 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
     let output = backups
         .restore(cluster.local.node(1), &[])
         .await?
-        .expect(cli::REJECTED)?;
+        .expect(cli_runner::REJECTED)?;
     ensure!(output.stderr.contains("is not empty"), "{}", output.stderr);
     target.tear_down().await?;
     cluster.finish().await
 }
 
-/// A file is copied once, and is deleted from the repository with the last backup that references
-/// it. Neither a newly bootstrapped cluster nor a different key causes a backup to be deleted.
+/// A file is copied only once, and is deleted from the repository along with the last backup that
+/// references it. A backup run from a newly bootstrapped cluster, or with a different key, never
+/// deletes existing backups.
 #[tokio::test]
 async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
@@ -295,14 +312,14 @@ async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
     let file = upload(&cluster, &ann, FILE_BYTES).await?;
     let backups = Backups::create(&cluster).await?;
     let write = async |backups: &Backups| backups.run(&["backup"], &["--keep-last", "2"]).await;
-    write(&backups).await?.expect(cli::OK)?;
+    write(&backups).await?.expect(cli_runner::OK)?;
     let copy = list_objects(&backups, "files")?.pop().context("no file")?;
-    let encrypted = fs::read(&copy)?;
-    write(&backups).await?.expect(cli::OK)?;
-    ensure!(fs::read(&copy)? == encrypted, "the file was copied again");
+    let ciphertext = fs::read(&copy)?;
+    write(&backups).await?.expect(cli_runner::OK)?;
+    ensure!(fs::read(&copy)? == ciphertext, "the file was copied again");
     account(&cluster, &bob)?.release(ANN, &file).await?;
     for files in [1, 0] {
-        write(&backups).await?.expect(cli::OK)?;
+        write(&backups).await?.expect(cli_runner::OK)?;
         ensure!(list_objects(&backups, "files")?.len() == files);
     }
     let list = async || {
@@ -310,7 +327,7 @@ async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
             backups
                 .run(&["backup", "list"], &[])
                 .await?
-                .expect(cli::OK)?
+                .expect(cli_runner::OK)?
                 .stdout,
         )
     };
@@ -321,18 +338,18 @@ async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
         key_file: Backups::create(&cluster).await?.key_file,
         ..backups.clone()
     };
-    write(&other_key).await?.expect(cli::REJECTED)?;
+    write(&other_key).await?.expect(cli_runner::REJECTED)?;
     cluster.kill(1).await?;
     fs::remove_dir_all(cluster.local.node(1).data_dir())?;
     cluster.restart(1).await?;
-    write(&backups).await?.expect(cli::REJECTED)?;
+    write(&backups).await?.expect(cli_runner::REJECTED)?;
     ensure!(list().await? == listing);
     cluster.finish().await
 }
 
-/// A copy of the admin token does not give access to the cluster secret, which rotating the token
-/// could not revoke. A file that is corrupt in the repository is copied again. A file that the
-/// cluster has lost fails one backup, but not all later ones.
+/// A copy of the admin token does not give access to the cluster secret, because rotating the token
+/// could not undo such a leak. A file that is corrupt in the repository is copied again. A file
+/// that the cluster has lost makes one backup fail, but does not block later backups.
 #[tokio::test]
 async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
@@ -350,29 +367,29 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     let output = attacker
         .run(&["backup"], &[])
         .await?
-        .expect(cli::REJECTED)?;
+        .expect(cli_runner::REJECTED)?;
     ensure!(
         output.stderr.contains("cluster.secret"),
         "{}",
         output.stderr
     );
 
-    first.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    first.run(&["backup"], &[]).await?.expect(cli_runner::OK)?;
     fs::write(
         list_objects(&first, "files")?.pop().context("no file")?,
         "corrupt",
     )?;
-    first.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    first.run(&["backup"], &[]).await?.expect(cli_runner::OK)?;
     first
         .run(&["backup", "verify"], &[])
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
 
     upload(&cluster, &ann, FILE_BYTES + 1).await?;
     for file in test_cluster::list_files(&cluster.local.node(1).data_dir().join("media"))? {
         fs::remove_file(file)?;
     }
-    for code in [cli::UNAVAILABLE, cli::OK] {
+    for code in [cli_runner::UNAVAILABLE, cli_runner::OK] {
         let output = first.run(&["backup"], &[]).await?.expect(code)?;
         ensure!(
             output.stdout.contains("1 files are MISSING"),
@@ -383,7 +400,7 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     first
         .run(&["backup", "verify"], &[])
         .await?
-        .expect(cli::REJECTED)?;
+        .expect(cli_runner::REJECTED)?;
     cluster.finish().await
 }
 
@@ -395,14 +412,17 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
     let mut cluster =
         TestCluster::start(setup().toml("[app]\nprivate_hosts = ['127.0.0.1']")).await?;
     let backups = Backups::create(&cluster).await?;
-    let roost = async |args: &[&str]| backups.cli.run(args).await?.expect(cli::OK);
+    let roost = async |args: &[&str]| backups.cli.run(args).await?.expect(cli_runner::OK);
     for service in ["moved", "closed"] {
         roost(&["account", "webhook", service, "http://127.0.0.1:9/old"]).await?;
     }
     cluster.add_device(ANN, "old").await?;
     cluster.admin()?.remove_account(ANN).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
-    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
     roost(&["account", "webhook", "moved", "http://127.0.0.1:9/new"]).await?;
     roost(&["account", "webhook", "closed", "--off"]).await?;
     for suspended in [true, false] {
@@ -410,7 +430,7 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
     }
     cluster.add_device(BOB, "phone").await?;
 
-    // The second restore has only the log of the first restored cluster.
+    // The second restore has only the audit log of the first restored cluster.
     for needs_attention in [&["set-webhook", "add-device"][..], &["set-webhook"]] {
         let log = cluster.directory().join("admin.log");
         fs::copy(cluster.local.node(1).data_dir().join("admin.log"), &log)?;
@@ -421,9 +441,11 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
             .remove(0);
         let lines = report["replay"].as_array().context("no report")?;
         ensure!(lines.len() == fs::read_to_string(&log)?.lines().count());
-        let flagged = lines.iter().filter(|line| line["needs_attention"] == true);
+        let flagged_lines = lines.iter().filter(|line| line["needs_attention"] == true);
         ensure!(
-            flagged.map(|line| &line["command"]).eq(needs_attention),
+            flagged_lines
+                .map(|line| &line["command"])
+                .eq(needs_attention),
             "{report}"
         );
         Client::connect(cluster.client_options(&ann))?
@@ -441,17 +463,23 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
     cluster.finish().await
 }
 
-/// The operator first restores the wrong backup. The lines that this copies into the new log
-/// predate the correct backup, and must not erase the account that was created after them.
+/// The operator first restores the wrong backup. That restore copies lines into the new audit log
+/// that predate the correct backup. They must not erase the account that was created later.
 #[tokio::test]
 async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
     let backups = Backups::create(&cluster).await?;
     cluster.add_device(ANN, "old").await?;
-    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
     cluster.admin()?.remove_account(ANN).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
-    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
     let original_id = cluster.admin()?.status().await?.cluster_id;
     for number in ["1", "2"] {
         let log = cluster.directory().join("admin.log");
@@ -467,8 +495,11 @@ async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<
         .ready()
         .await?;
 
-    // As far as the repository can determine, this cluster is a restore drill.
-    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    // From the repository's point of view, this cluster looks like a restore drill.
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
     let (prune, delete) = (
         ["backup", "prune"],
         ["--delete-cluster", &original_id, "--force"],
@@ -476,8 +507,8 @@ async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<
     backups
         .run(&prune, &delete[..2])
         .await?
-        .expect(cli::REJECTED)?;
-    backups.run(&prune, &delete).await?.expect(cli::OK)?;
+        .expect(cli_runner::REJECTED)?;
+    backups.run(&prune, &delete).await?.expect(cli_runner::OK)?;
     cluster.finish().await
 }
 
@@ -499,7 +530,8 @@ async fn unwritable_audit_log_fails_admin_commands_but_not_messages() -> Result<
     cluster.finish().await
 }
 
-/// The node that serves the command is down for longer than all retries for one file take.
+/// The node that serves the backup command stays down longer than the total retry time for one
+/// file.
 #[tokio::test]
 async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Result<()> {
     let mut cluster =
@@ -517,7 +549,7 @@ async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Resul
         cluster.restart(1).await
     };
     let ((), output) = futures::try_join!(crash, backups.run(&["backup"], &["--json"]))?;
-    let output = output.expect(cli::OK)?;
+    let output = output.expect(cli_runner::OK)?;
     ensure!(
         output.stderr.contains("retrying"),
         "the backup finished before the crash"
@@ -535,7 +567,8 @@ async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Resul
 }
 
 /// Backups work with a bucket, and a restored cluster gets its own copy of each tiered file. The
-/// old cluster's copies are deleted only on request, and not while it may still be running.
+/// old cluster's copies are deleted only on request, and never while that cluster may still be
+/// running.
 #[tokio::test]
 async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
     /// Large enough for a multipart upload.
@@ -557,20 +590,23 @@ async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
     let mut backups = Backups::create(&test_cluster).await?;
     backups.cli = backups.cli.env(bucket.env());
     "s3://pictures/backups".clone_into(&mut backups.location);
-    backups.run(&["backup"], &[]).await?.expect(cli::REJECTED)?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::REJECTED)?;
     backups
         .run(&["backup", "init"], &[])
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
     for _ in 0..2 {
         backups
             .run(&["backup"], &["--keep-last", "1"])
             .await?
-            .expect(cli::OK)?;
+            .expect(cli_runner::OK)?;
     }
-    let old = test_cluster.admin()?.status().await?.cluster_id;
+    let old_id = test_cluster.admin()?.status().await?.cluster_id;
     restore(&mut test_cluster, &backups, &[]).await?;
-    let new = test_cluster.admin()?.status().await?.cluster_id;
+    let new_id = test_cluster.admin()?.status().await?.cluster_id;
     let delete = async |cluster: &str, options: &[&str]| {
         let args = [
             "bucket",
@@ -581,25 +617,29 @@ async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
         ];
         backups.cli.run(&[&args, options].concat()).await
     };
-    for running in [&old, &new] {
-        delete(running, &[]).await?.expect(cli::REJECTED)?;
+    for running_id in [&old_id, &new_id] {
+        delete(running_id, &[])
+            .await?
+            .expect(cli_runner::REJECTED)?;
     }
-    bucket.delete_heartbeat(&old).await?;
-    delete(&old, &["--dry-run"]).await?.expect(cli::OK)?;
+    bucket.delete_heartbeat(&old_id).await?;
+    delete(&old_id, &["--dry-run"])
+        .await?
+        .expect(cli_runner::OK)?;
     ensure!(
         bucket.file_count().await? == 2,
         "each cluster should have its own copy"
     );
-    delete(&old, &[]).await?.expect(cli::OK)?;
+    delete(&old_id, &[]).await?.expect(cli_runner::OK)?;
     ensure!(
         bucket.file_count().await? == 1,
         "the old cluster's copy was not deleted"
     );
-    let saved = account(&test_cluster, &bob)?
+    let saved_path = account(&test_cluster, &bob)?
         .download(ANN, &file, test_cluster.directory(), |_, _| ())
         .await?;
     ensure!(
-        fs::read(saved)? == file_content(BYTES),
+        fs::read(saved_path)? == file_content(BYTES),
         "the file has changed"
     );
     test_cluster.finish().await
@@ -659,7 +699,10 @@ async fn sdk_resends_messages_missing_from_the_backup() -> Result<()> {
     };
     step("before").await?;
     let backups = Backups::create(&cluster).await?;
-    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
     step("after").await?;
     restore(&mut cluster, &backups, &[]).await?;
     step("restored").await?;

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::Cli;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
@@ -19,7 +20,7 @@ pub(crate) async fn start_with_users() -> Result<(TestCluster, Cli)> {
     for user in [ANN, BOB] {
         cli.run(&["account", "add", user, "--device", "phone"])
             .await?
-            .expect(cli::OK)?;
+            .expect(cli_runner::OK)?;
     }
     Ok((cluster, cli))
 }
@@ -28,15 +29,15 @@ pub(crate) fn column<'a>(lines: &'a [Value], name: &str) -> Vec<&'a Value> {
     lines.iter().map(|line| &line[name]).collect()
 }
 
-/// Messages to an offline user are queued and arrive in order, whether given as an argument or on
-/// stdin under one `--id`. A second `listen` finds no messages and times out.
+/// Messages to an offline user are queued and arrive in order, whether they are passed as an
+/// argument or on stdin with a shared `--id`. A second `listen` finds no messages and times out.
 #[tokio::test]
 async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let sent = cli
         .run(&["send", "--as", ANN, "--to", BOB, "hello", "--json"])
         .await?
-        .expect(cli::OK)?
+        .expect(cli_runner::OK)?
         .json()?;
     ensure!(column(&sent, "status") == ["accepted"], "{sent:?}");
     ensure!(
@@ -45,19 +46,22 @@ async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
     );
 
     let args = ["send", "--as", ANN, "--to", BOB, "--id", "x", "--json"];
-    let piped = cli
+    let piped_lines = cli
         .run_with_input(&args, "one\ntwo\nthree\nfour\n".as_bytes())
         .await?
-        .expect(cli::OK)?
+        .expect(cli_runner::OK)?
         .json()?;
     ensure!(
-        column(&piped, "id") == ["x-1", "x-2", "x-3", "x-4"],
-        "{piped:?}"
+        column(&piped_lines, "id") == ["x-1", "x-2", "x-3", "x-4"],
+        "{piped_lines:?}"
     );
-    ensure!(column(&piped, "seq") == [2, 3, 4, 5], "{piped:?}");
+    ensure!(
+        column(&piped_lines, "seq") == [2, 3, 4, 5],
+        "{piped_lines:?}"
+    );
 
     let listen = ["listen", "--as", BOB, "--count", "5", "--json"];
-    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli_runner::OK)?.json()?;
     let bodies = ["hello", "one", "two", "three", "four"];
     ensure!(column(&received, "body") == bodies, "{received:?}");
     ensure!(column(&received, "seq") == [1, 2, 3, 4, 5], "{received:?}");
@@ -79,16 +83,16 @@ async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
         "1s",
         "--json",
     ];
-    let empty = cli.run(&args).await?.expect(cli::TIMED_OUT)?;
-    ensure!(empty.stdout.is_empty(), "{empty:?}");
+    let empty_output = cli.run(&args).await?.expect(cli_runner::TIMED_OUT)?;
+    ensure!(empty_output.stdout.is_empty(), "{empty_output:?}");
     cluster.finish().await
 }
 
 /// Waiting for receipts does not disturb other sessions of the same device.
 ///
-/// While Ann's phone listens, it also sends and waits for *delivered*, then for *read*. The
-/// listening session must stay connected and print Bob's reply once. Resending the same ID gets a
-/// response from stored state, without a second entry.
+/// While Ann's phone listens, it also sends a message and waits for *delivered*, then for *read*.
+/// The listening session must stay connected and print Bob's reply once. Resending the same ID
+/// returns the stored result and creates no second entry.
 #[tokio::test]
 async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -108,7 +112,7 @@ async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<
             let args = [
                 "send", "--as", ANN, "--to", BOB, "hello", "--id", "a", "--until", until, "--json",
             ];
-            let lines = cli.run(&args).await?.expect(cli::OK)?.json()?;
+            let lines = cli.run(&args).await?.expect(cli_runner::OK)?.json()?;
             lines
                 .into_iter()
                 .next()
@@ -124,10 +128,10 @@ async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<
     );
     let read = send("read").await?;
     ensure!(read["status"] == "read", "{read}");
-    let repeated = send("delivered").await?;
+    let resend_result = send("delivered").await?;
     ensure!(
-        repeated["status"] == "read" && repeated["seq"] == first["seq"],
-        "{repeated} after {first}"
+        resend_result["status"] == "read" && resend_result["seq"] == first["seq"],
+        "{resend_result} after {first}"
     );
     ensure!(
         bob_listener.json(STEP_TIMEOUT).await?["id"] == "a",
@@ -136,12 +140,12 @@ async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<
 
     cli.run(&["send", "--as", BOB, "--to", ANN, "and you?"])
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
     let response = ann_listener.json(STEP_TIMEOUT).await?;
     ensure!(response["body"] == "and you?", "{response}");
     cli.run(&["send", "--as", ANN, "--to", BOB, "bye", "--id", "b"])
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
     let next = bob_listener.json(STEP_TIMEOUT).await?;
     ensure!(
         next["id"] == "b" && next["seq"] == 2,
@@ -163,7 +167,7 @@ async fn rejected_line_does_not_stop_later_lines() -> Result<()> {
     let input = format!("first\n{}\nlast\n", "x".repeat(64 * 1024 + 1));
     let args = ["send", "--as", ANN, "--to", BOB, "--id", "m", "--json"];
     let output = cli.run_with_input(&args, input.as_bytes()).await?;
-    let lines = output.expect(cli::REJECTED)?.json()?;
+    let lines = output.expect(cli_runner::REJECTED)?.json()?;
     ensure!(column(&lines, "id") == ["m-1", "m-2", "m-3"], "{lines:?}");
     ensure!(
         column(&lines, "status") == ["accepted", "rejected", "accepted"],
@@ -174,7 +178,7 @@ async fn rejected_line_does_not_stop_later_lines() -> Result<()> {
         "{lines:?}"
     );
     let listen = ["listen", "--as", BOB, "--count", "2", "--json"];
-    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli_runner::OK)?.json()?;
     ensure!(
         column(&received, "body") == ["first", "last"],
         "{received:?}"
@@ -188,34 +192,52 @@ async fn exit_codes_have_their_documented_meaning() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let send = ["send", "--as", ANN, "--to", BOB, "hello", "--timeout", "3s"];
 
-    let unknown = ["send", "--as", ANN, "--to", "+15559999", "hello", "--json"];
-    let lines = cli.run(&unknown).await?.expect(cli::REJECTED)?.json()?;
+    let unknown_recipient = ["send", "--as", ANN, "--to", "+15559999", "hello", "--json"];
+    let lines = cli
+        .run(&unknown_recipient)
+        .await?
+        .expect(cli_runner::REJECTED)?
+        .json()?;
     ensure!(
         lines[0]["status"] == "rejected" && lines[0]["code"] == "NOT_FOUND",
         "{lines:?}"
     );
 
     let unknown_sender = ["send", "--as", "+15558888", "--to", BOB, "hello"];
-    cli.run(&unknown_sender).await?.expect(cli::CREDENTIALS)?;
+    cli.run(&unknown_sender)
+        .await?
+        .expect(cli_runner::CREDENTIALS)?;
 
-    let unreachable = cli.with_server("http://127.0.0.1:9");
-    expect_one_error_line(&unreachable.run(&send).await?.expect(cli::UNAVAILABLE)?)?;
+    let unreachable_cli = cli.with_server("http://127.0.0.1:9");
+    expect_one_error_line(
+        &unreachable_cli
+            .run(&send)
+            .await?
+            .expect(cli_runner::UNAVAILABLE)?,
+    )?;
 
-    expect_one_error_line(&cli.run(&["send", "--as", ANN]).await?.expect(cli::USAGE)?)?;
+    expect_one_error_line(
+        &cli.run(&["send", "--as", ANN])
+            .await?
+            .expect(cli_runner::USAGE)?,
+    )?;
     cli.run(&["send", "--no-such-flag"])
         .await?
-        .expect(cli::USAGE)?;
+        .expect(cli_runner::USAGE)?;
 
     let add = ["account", "add", "+15550009", "--device", "phone"];
     let no_token = cli.token(None);
-    expect_one_error_line(&no_token.run(&add).await?.expect(cli::CREDENTIALS)?)?;
+    expect_one_error_line(&no_token.run(&add).await?.expect(cli_runner::CREDENTIALS)?)?;
     let wrong_token = cluster.directory().join("wrong.token");
     fs::write(&wrong_token, "not the token")?;
     let wrong_token = cli.token(Some(wrong_token));
-    wrong_token.run(&add).await?.expect(cli::CREDENTIALS)?;
+    wrong_token
+        .run(&add)
+        .await?
+        .expect(cli_runner::CREDENTIALS)?;
 
     corrupt_key(&cli)?;
-    expect_one_error_line(&cli.run(&send).await?.expect(cli::CREDENTIALS)?)?;
+    expect_one_error_line(&cli.run(&send).await?.expect(cli_runner::CREDENTIALS)?)?;
     ensure!(
         cluster.queued_entries(BOB).await? == 0,
         "a rejected send left an entry"
@@ -234,12 +256,24 @@ async fn reports_wrong_server_address() -> Result<()> {
     let node = cluster.local.node(1);
     let client = node.client_address();
     for (server, code, expected_text) in [
-        (format!("https://{client}"), cli::UNAVAILABLE, "-server"),
-        (format!("ftp://{client}"), cli::USAGE, "host:port"),
-        (node.peer_address().to_string(), cli::UNAVAILABLE, "-server"),
-        (node.http_address().to_string(), cli::UNAVAILABLE, "-server"),
+        (
+            format!("https://{client}"),
+            cli_runner::UNAVAILABLE,
+            "-server",
+        ),
+        (format!("ftp://{client}"), cli_runner::USAGE, "host:port"),
+        (
+            node.peer_address().to_string(),
+            cli_runner::UNAVAILABLE,
+            "-server",
+        ),
+        (
+            node.http_address().to_string(),
+            cli_runner::UNAVAILABLE,
+            "-server",
+        ),
     ] {
-        let wrong = cli.with_server(server.clone()).with_admin_server(server);
+        let misconfigured_cli = cli.with_server(server.clone()).with_admin_server(server);
         for args in [
             &["send", "--as", ANN, "--to", BOB, "hello", "--timeout", "2s"][..],
             &["listen", "--as", BOB, "--timeout", "2s"],
@@ -247,7 +281,7 @@ async fn reports_wrong_server_address() -> Result<()> {
             &["account", "list"],
             &["status"],
         ] {
-            let output = wrong.run_with_input(args, b"hello\n").await?;
+            let output = misconfigured_cli.run_with_input(args, b"hello\n").await?;
             let output = output.expect(code).with_context(|| args.join(" "))?;
             expect_one_error_line(&output)?;
             ensure!(
@@ -263,7 +297,7 @@ async fn reports_wrong_server_address() -> Result<()> {
     cluster.finish().await
 }
 
-pub(crate) fn expect_one_error_line(output: &cli::Output) -> Result<()> {
+pub(crate) fn expect_one_error_line(output: &cli_runner::Output) -> Result<()> {
     ensure!(
         output.stderr.trim().lines().count() == 1,
         "expected exactly one line: {}",
@@ -308,35 +342,50 @@ async fn adds_lists_and_removes_accounts() -> Result<()> {
     }
     cli.run(&["account", "add", ANN, "--device", "laptop"])
         .await?
-        .expect(cli::OK)?;
-    let listing = cli.run(&["account", "list"]).await?.expect(cli::OK)?.stdout;
+        .expect(cli_runner::OK)?;
+    let listing = cli
+        .run(&["account", "list"])
+        .await?
+        .expect(cli_runner::OK)?
+        .stdout;
     for word in [ANN, BOB, "phone", "laptop"] {
         ensure!(listing.contains(word), "{word} is not in {listing}");
     }
     // The user has two devices, and the command specifies neither.
-    let ambiguous = cli.run(&["send", "--as", ANN, "--to", BOB, "x"]).await?;
-    ensure!(ambiguous.code != cli::OK, "{ambiguous:?}");
+    let ambiguous_output = cli.run(&["send", "--as", ANN, "--to", BOB, "x"]).await?;
+    ensure!(
+        ambiguous_output.code != cli_runner::OK,
+        "{ambiguous_output:?}"
+    );
     let laptop = format!("{ANN}/laptop");
     cli.run(&["send", "--as", &laptop, "--to", BOB, "x"])
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
 
     cli.run(&["account", "remove", BOB])
         .await?
-        .expect(cli::OK)?;
-    let listing = cli.run(&["account", "list"]).await?.expect(cli::OK)?.stdout;
+        .expect(cli_runner::OK)?;
+    let listing = cli
+        .run(&["account", "list"])
+        .await?
+        .expect(cli_runner::OK)?
+        .stdout;
     ensure!(!listing.contains(BOB), "{BOB} is still in {listing}");
     let to_removed = ["send", "--as", &laptop, "--to", BOB, "x", "--json"];
-    let lines = cli.run(&to_removed).await?.expect(cli::REJECTED)?.json()?;
+    let lines = cli
+        .run(&to_removed)
+        .await?
+        .expect(cli_runner::REJECTED)?
+        .json()?;
     ensure!(lines[0]["code"] == "NOT_FOUND", "{lines:?}");
     cluster.finish().await
 }
 
 /// An interrupted `account add` never leaves a device without credentials.
 ///
-/// A proxy drops the node's responses. First, the command is killed after the device was created,
-/// and rerunning it completes the work. Then the connection breaks instead, and the command
-/// completes on a new connection.
+/// A proxy drops the node's responses. In the first case, the command is killed after the device is
+/// created, and rerunning it finishes the job. In the second case, the connection breaks, and the
+/// command completes on a new connection.
 #[tokio::test]
 async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -345,20 +394,20 @@ async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
 
     let proxy = ResponseDroppingProxy::start(node.admin_address()).await?;
     let add = ["account", "add", ANN, "--device", "phone"];
-    let killed = cli.with_admin_server(proxy.url()).start(&add)?;
+    let killed_command = cli.with_admin_server(proxy.url()).start(&add)?;
     wait_for_devices(&cluster, ANN, 1).await?;
-    killed.kill().await?;
+    killed_command.kill().await?;
     ensure!(
         !cli.credentials_file(ANN, "phone").exists(),
         "the command received a response"
     );
-    cli.run(&add).await?.expect(cli::OK)?;
+    cli.run(&add).await?.expect(cli_runner::OK)?;
 
     let add = ["account", "add", BOB, "--device", "phone"];
-    let interrupted = cli.with_admin_server(proxy.url()).start(&add)?;
+    let interrupted_command = cli.with_admin_server(proxy.url()).start(&add)?;
     wait_for_devices(&cluster, BOB, 1).await?;
     proxy.disconnect();
-    interrupted.finish(STEP_TIMEOUT).await?;
+    interrupted_command.finish(STEP_TIMEOUT).await?;
 
     for user in [ANN, BOB] {
         ensure!(
@@ -366,20 +415,20 @@ async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
             "{user} does not have exactly one device"
         );
         let send = ["send", "--as", user, "--to", user, "mine"];
-        cli.run(&send).await?.expect(cli::OK)?;
+        cli.run(&send).await?.expect(cli_runner::OK)?;
         let remaining = fs::read_dir(cli.credentials().join(user))?.count();
         ensure!(remaining == 1, "{remaining} files remain for {user}");
     }
     // Repeating the command reports that the device exists, and changes nothing.
-    expect_one_error_line(&cli.run(&add).await?.expect(cli::USAGE)?)?;
+    expect_one_error_line(&cli.run(&add).await?.expect(cli_runner::USAGE)?)?;
 
     // Removal is idempotent. Afterwards, the name is free for a device with a different key.
     let remove = ["account", "remove", BOB, "--device", "phone"];
     let key = fs::read(cli.credentials_file(BOB, "phone"))?;
     for _ in 0..2 {
-        cli.run(&remove).await?.expect(cli::OK)?;
+        cli.run(&remove).await?.expect(cli_runner::OK)?;
     }
-    cli.run(&add).await?.expect(cli::OK)?;
+    cli.run(&add).await?.expect(cli_runner::OK)?;
     ensure!(
         fs::read(cli.credentials_file(BOB, "phone"))? != key,
         "the removed device's key was reused"
@@ -407,8 +456,8 @@ async fn wait_for_devices(cluster: &TestCluster, user: &str, expected: usize) ->
     .await
 }
 
-/// A proxy that forwards requests to a node and drops the responses. After [`Self::disconnect`],
-/// new connections also receive responses.
+/// A proxy that forwards requests to a node and drops the responses. After [`Self::disconnect`], it
+/// forwards the responses on new connections.
 struct ResponseDroppingProxy {
     address: SocketAddr,
     disconnect: watch::Sender<bool>,
@@ -455,7 +504,7 @@ async fn forward(
     tokio::select! {
         _ = tokio::io::copy(&mut client, &mut requests) => {}
         _ = tokio::io::copy(&mut responses, &mut sink) => {}
-        _ = is_disconnected.wait_for(|cut| *cut) => {}
+        _ = is_disconnected.wait_for(|has_disconnected| *has_disconnected) => {}
     }
     Ok(())
 }
@@ -466,18 +515,18 @@ async fn forward(
 #[tokio::test]
 async fn every_input_line_is_one_message() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
-    let long = [b"x".repeat(64 * 1024 + 1), b"y".repeat((4 << 20) + 1)];
+    let long_lines = [b"x".repeat(64 * 1024 + 1), b"y".repeat((4 << 20) + 1)];
     let lines: [&[u8]; 6] = [
         b"",
         b"dos\r",
         b"\xff\xfe",
-        &long[0],
-        &long[1],
+        &long_lines[0],
+        &long_lines[1],
         "last, hé".as_bytes(),
     ];
     let args = ["send", "--as", ANN, "--to", BOB, "--id", "w", "--json"];
     let output = cli.run_with_input(&args, &lines.join(&b'\n')).await?;
-    let sent = output.expect(cli::REJECTED)?.json()?;
+    let sent = output.expect(cli_runner::REJECTED)?.json()?;
     let (accepted, rejected) = ("accepted", "rejected");
     ensure!(
         column(&sent, "status") == [accepted, accepted, accepted, rejected, rejected, accepted],
@@ -499,7 +548,7 @@ async fn every_input_line_is_one_message() -> Result<()> {
     ensure!(sent.iter().all(|line| keys(line) == fields), "{sent:?}");
 
     let listen = ["listen", "--as", BOB, "--count", "4", "--json"];
-    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli_runner::OK)?.json()?;
     ensure!(
         received[0]["body"] == "" && received[1]["body"] == "dos\r",
         "{received:?}"
@@ -522,8 +571,11 @@ async fn status_json_has_the_documented_format() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     cli.run(&["send", "--as", ANN, "--to", BOB, "hello"])
         .await?
-        .expect(cli::OK)?;
-    let output = cli.run(&["status", "--json"]).await?.expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
+    let output = cli
+        .run(&["status", "--json"])
+        .await?
+        .expect(cli_runner::OK)?;
     let status: Value =
         serde_json::from_str(&output.stdout).context("stdout is not a JSON object")?;
     ensure!(
@@ -555,12 +607,19 @@ async fn status_json_has_the_documented_format() -> Result<()> {
     );
     ensure!(status["queues"]["oldest_ms"].is_u64(), "{status}");
 
-    let version = cli.run(&["--version"]).await?.expect(cli::OK)?.stdout;
+    let version = cli
+        .run(&["--version"])
+        .await?
+        .expect(cli_runner::OK)?
+        .stdout;
     ensure!(version.starts_with("roost "), "{version}");
     for word in ["commit", "feature level", "wire format", "storage format"] {
         ensure!(version.contains(word), "{word} not found in {version}");
     }
-    let completions = cli.run(&["completions", "bash"]).await?.expect(cli::OK)?;
+    let completions = cli
+        .run(&["completions", "bash"])
+        .await?
+        .expect(cli_runner::OK)?;
     ensure!(completions.stdout.contains("complete "), "{completions:?}");
     cluster.finish().await
 }

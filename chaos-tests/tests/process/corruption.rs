@@ -12,7 +12,7 @@ use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeo
 use roost_chaos_tests::workload::{self, WorkloadConfig};
 use roost_client::Credentials;
 
-use crate::file_search::{BodyMarkers, Piece, copy_tree, flip_bit, list_files, random_bodies};
+use crate::data_dir_scanner::{BodyMarkers, Piece, copy_tree, flip_bit, list_files, random_bodies};
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const BODY_BYTES: usize = 4 << 10;
@@ -20,8 +20,8 @@ const MESSAGES: usize = 30;
 const CORRUPTION_KEYWORD: &str = "corrupt";
 const SHARDS: u32 = 4;
 const META: u32 = u32::MAX;
-/// Settings that flush memtables to table files, and purge deleted messages from them, within
-/// seconds.
+/// Settings that make a node flush memtables to table files and purge deleted messages from those
+/// files within seconds.
 const FAST_FLUSH_SETTINGS: &str = "[storage]\npurge_deadline_ms = 9000\n";
 /// A user who only receives messages.
 const READER: &str = "+15550004";
@@ -39,11 +39,11 @@ const LOAD: WorkloadConfig = WorkloadConfig {
 struct Fixture {
     cluster: TestCluster,
     sender: RecordingClient,
-    offline: Vec<Credentials>,
+    offline_devices: Vec<Credentials>,
     bodies: Vec<Vec<u8>>,
     sent_per_user: usize,
     /// Each node's write-ahead log, and the number of bytes in it that are known to be synced.
-    synced: Vec<(PathBuf, u64)>,
+    synced_wals: Vec<(PathBuf, u64)>,
 }
 
 impl Fixture {
@@ -58,29 +58,29 @@ impl Fixture {
     async fn start_with(setup: Setup, users: &[&str]) -> Result<Self> {
         let cluster = TestCluster::start(setup.shards(SHARDS).exclusive()).await?;
         let ann = cluster.add_device(ANN, "phone").await?;
-        let mut offline = Vec::new();
+        let mut offline_devices = Vec::new();
         for user in users {
-            offline.push(cluster.add_device(user, "phone").await?);
+            offline_devices.push(cluster.add_device(user, "phone").await?);
         }
         let mut fixture = Self {
             sender: RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?,
             cluster,
-            offline,
+            offline_devices,
             bodies: random_bodies(MESSAGES, BODY_BYTES),
             sent_per_user: 0,
-            synced: Vec::new(),
+            synced_wals: Vec::new(),
         };
         fixture.send("first").await?;
         for node in fixture.cluster.local.nodes() {
             fixture
-                .synced
+                .synced_wals
                 .push(wait_for_wal_sync(&node.data_dir()).await?);
         }
         Ok(fixture)
     }
 
     async fn send(&mut self, name: &str) -> Result<()> {
-        for device in &self.offline {
+        for device in &self.offline_devices {
             let sent = self
                 .sender
                 .send_all(&device.user, name, &self.bodies, STEP_TIMEOUT);
@@ -97,7 +97,7 @@ impl Fixture {
     }
 
     async fn receive(&self) -> Result<()> {
-        for device in &self.offline {
+        for device in &self.offline_devices {
             let listener = RecordingClient::listen(
                 &self.cluster.history,
                 self.cluster.client_options(device),
@@ -125,7 +125,7 @@ impl Fixture {
     /// Flips a bit in the middle of the synced part of a stopped node's write-ahead log. Returns
     /// the file and the offset.
     fn flip_in_wal(&self, k: u16) -> Result<(PathBuf, u64)> {
-        let (wal, synced) = self.synced[usize::from(k) - 1].clone();
+        let (wal, synced) = self.synced_wals[usize::from(k) - 1].clone();
         let middle = synced / 2;
         let description = format!("flip one bit in {}", wal.display());
         self.cluster.record_fault(description);
@@ -206,32 +206,32 @@ fn find_wal(data_dir: &Path) -> Result<PathBuf> {
 /// Waits until a running node has synced its entire write-ahead log, and returns the log's path and
 /// length.
 ///
-/// Accepting a message requires only a quorum, so right afterwards the third node's log may end in
-/// unsynced data, where corruption would count as a torn tail.
+/// A message is accepted once a quorum has it, so the third node's log may still end in unsynced
+/// data. Corruption there would be treated as a torn tail.
 async fn wait_for_wal_sync(data_dir: &Path) -> Result<(PathBuf, u64)> {
     const QUIET_PERIOD: Duration = Duration::from_millis(100);
     let inspect = || {
         let wal = find_wal(data_dir)?;
         let log = fs::metadata(&wal)?;
-        // Written after every successful sync.
+        // This file is written after every successful sync.
         let synced_at = fs::metadata(data_dir.join("store/SYNCED"))?.modified()?;
         anyhow::Ok((wal, log.len(), log.modified()?, synced_at))
     };
     poll_until(STEP_TIMEOUT, "a synced write-ahead log", async || {
         let before = inspect()?;
         tokio::time::sleep(QUIET_PERIOD).await;
-        let (wal, len, written, synced_at) = inspect()?;
-        let is_quiet = before == (wal.clone(), len, written, synced_at);
+        let (wal, len, written_at, synced_at) = inspect()?;
+        let is_quiet = before == (wal.clone(), len, written_at, synced_at);
         // A newly rotated log is newer than the last sync, but has no data to sync.
-        let is_synced = len == 0 || written <= synced_at;
+        let is_synced = len == 0 || written_at <= synced_at;
         Ok((is_quiet && is_synced).then_some((wal, len)))
     })
     .await
 }
 
 /// A single node cannot be rebuilt from peers, so corruption in the synced part of its write-ahead
-/// log makes every start fail with a clear error. It is neither mistaken for a torn tail nor
-/// cleaned up: the node starts once the bit is flipped back.
+/// log makes every start fail with a clear error. The corrupt data is neither mistaken for a torn
+/// tail nor deleted: the node starts once the bit is flipped back.
 #[tokio::test]
 async fn single_node_fails_to_start_with_corrupt_wal() -> Result<()> {
     const VICTIM: u16 = 1;
@@ -263,7 +263,7 @@ async fn corrupt_wal_triggers_rebuild() -> Result<()> {
 async fn truncated_synced_wal_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
         fixture.cluster.kill(victim).await?;
-        let (wal, synced) = &fixture.synced[usize::from(victim) - 1];
+        let (wal, synced) = &fixture.synced_wals[usize::from(victim) - 1];
         let file = File::options().write(true).open(wal)?;
         let description = format!("truncate {}", wal.display());
         fixture.cluster.record_fault(description);
@@ -273,7 +273,7 @@ async fn truncated_synced_wal_triggers_rebuild() -> Result<()> {
     .await
 }
 
-/// A node that has lost its store but not its identity never acts as its former replicas. See
+/// A node that has lost its store but kept its identity never reuses its former replica IDs. See
 /// [`check_rebuild`].
 #[tokio::test]
 async fn lost_store_triggers_rebuild() -> Result<()> {
@@ -316,7 +316,7 @@ async fn rollback_is_detected_after_all_nodes_restart() -> Result<()> {
     .await
 }
 
-/// If all nodes are rolled back to the same point, no node has lost more than the others, and the
+/// If all nodes are rolled back to the same point, they remain consistent with each other, and the
 /// cluster keeps serving.
 #[tokio::test]
 async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
@@ -326,9 +326,9 @@ async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
     fixture.cluster.local.start_all()?;
     fixture.cluster.local.wait_ready().await?;
     // Keep rolled-back messages out of the history, or the checker would report them as lost.
-    let account = fixture.cluster.admin()?;
+    let admin = fixture.cluster.admin()?;
     let key = Credentials::generate_key();
-    account.add_device(READER, "phone", key).await?;
+    admin.add_device(READER, "phone", key).await?;
     fixture.cluster.local.kill_all().await?;
     for (k, copy) in (1..=3).zip(&copies) {
         fixture.roll_back(k, copy)?;
@@ -339,35 +339,35 @@ async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// Corruption that a compaction finds belongs to no single replica, so the node exits and is then
-/// rebuilt. See [`check_rebuild`].
+/// Corruption detected by a compaction cannot be attributed to a single replica, so the node exits
+/// and is then rebuilt. See [`check_rebuild`].
 ///
-/// Bits are flipped in table file rows that nothing reads. Acknowledging another user's rows in the
-/// same file triggers the compaction.
+/// Bits are flipped in table file rows that are never read. Acknowledging another user's rows in
+/// the same file triggers the compaction.
 #[tokio::test]
 async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
     let setup = Setup::nodes(3).toml(FAST_FLUSH_SETTINGS);
     let fixture = Fixture::start_with(setup, &[BOB, CAROL]).await?;
-    let marks = BodyMarkers::new(&fixture.bodies);
+    let markers = BodyMarkers::new(&fixture.bodies);
     let reader = fixture.cluster.add_device(READER, "phone").await?;
-    let acked = random_bodies(MESSAGES, BODY_BYTES);
+    let acked_bodies = random_bodies(MESSAGES, BODY_BYTES);
     fixture
         .sender
-        .send_all(READER, "read", &acked, STEP_TIMEOUT)
+        .send_all(READER, "read", &acked_bodies, STEP_TIMEOUT)
         .await?;
-    let acked = BodyMarkers::new(&acked);
+    let acked_bodies = BodyMarkers::new(&acked_bodies);
     check_rebuild(fixture, async |fixture, victim| {
         let data_dir = fixture.cluster.local.node(victim).data_dir();
         poll_until(STEP_TIMEOUT, "queued rows in table files", async || {
-            let is_in_tables = |marks: &BodyMarkers| {
-                let (rows, _) = marks.find(&data_dir)?;
+            let is_in_tables = |markers: &BodyMarkers| {
+                let (rows, _) = markers.find(&data_dir)?;
                 anyhow::Ok(rows.iter().any(|piece| is_state_table(&piece.file)))
             };
-            Ok((is_in_tables(&marks)? && is_in_tables(&acked)?).then_some(()))
+            Ok((is_in_tables(&markers)? && is_in_tables(&acked_bodies)?).then_some(()))
         })
         .await?;
         fixture.cluster.kill(victim).await?;
-        let (rows, _) = marks.find(&data_dir)?;
+        let (rows, _) = markers.find(&data_dir)?;
         fixture.cluster.record_fault("flip bits in table files");
         for row in rows.iter().filter(|piece| is_state_table(&piece.file)) {
             flip_bit(&row.file, row.offset)?;
@@ -387,9 +387,10 @@ async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
     .await
 }
 
-/// If every store is corrupt at the same time, no node can be rebuilt. No node serves, each reports
-/// what to do, and no data is deleted: the quarantined stores are byte-for-byte identical after two
-/// starts. The repair in docs/RUNBOOK.md then recovers everything.
+/// If every store is corrupt at the same time, no node can be rebuilt. No node serves requests,
+/// each node reports what the operator should do, and no data is deleted: the quarantined stores
+/// are unchanged, byte for byte, after two starts. The repair procedure in docs/RUNBOOK.md then
+/// recovers everything.
 #[tokio::test]
 async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
     let mut fixture = Fixture::start().await?;
@@ -414,7 +415,7 @@ async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
                     let has_advice =
                         |body: &str| body.contains("delete nothing") && body.contains("RUNBOOK");
                     Ok(response
-                        .is_ok_and(|a| a.status == 503 && has_advice(&a.body))
+                        .is_ok_and(|reply| reply.status == 503 && has_advice(&reply.body))
                         .then_some(()))
                 },
             )
@@ -438,8 +439,8 @@ async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// A node that has lost its entire data directory is a new node, and replaces no other node. It
-/// starts and reports why it is not ready, while the other nodes keep serving.
+/// A node that has lost its entire data directory is treated as a new node, and does not replace an
+/// existing one. It starts and reports why it is not ready, while the other nodes keep serving.
 #[tokio::test]
 async fn wiped_node_is_treated_as_new() -> Result<()> {
     const VICTIM: u16 = 2;
@@ -452,8 +453,8 @@ async fn wiped_node_is_treated_as_new() -> Result<()> {
         "the readiness message of a new node",
         async || {
             let response = fixture.cluster.local.node(VICTIM).get("/readyz").await;
-            let is_waiting =
-                response.is_ok_and(|a| a.status == 503 && a.body.contains("another disk"));
+            let is_waiting = response
+                .is_ok_and(|reply| reply.status == 503 && reply.body.contains("another disk"));
             Ok(is_waiting.then_some(()))
         },
     )
@@ -482,13 +483,14 @@ async fn check_rebuild(
         corrupt(&mut fixture, VICTIM).await?;
         fixture.send("without it").await?;
         fixture.cluster.restart(VICTIM).await?;
-        for (shard, old) in before {
+        for (shard, old_id) in before {
             poll_until(STEP_TIMEOUT, "a new voting replica", async || {
-                let (new, all_are_voters) = replica_status(&fixture.cluster, shard, VICTIM).await?;
-                Ok((all_are_voters && new != old).then_some(()))
+                let (new_id, all_are_voters) =
+                    replica_status(&fixture.cluster, shard, VICTIM).await?;
+                Ok((all_are_voters && new_id != old_id).then_some(()))
             })
             .await
-            .with_context(|| format!("shard {shard}, replica {old}"))?;
+            .with_context(|| format!("shard {shard}, replica {old_id}"))?;
         }
         let quarantined = fixture
             .cluster
@@ -529,7 +531,8 @@ async fn torn_unsynced_record_is_truncated() -> Result<()> {
         let mut wal = File::options()
             .append(true)
             .open(find_wal(&node.data_dir())?)?;
-        // A checksum, a length that exceeds the remaining data, and the type for a full record.
+        // A record header: a checksum, a length that exceeds the remaining data, and the type of a
+        // full record.
         wal.write_all(&[1, 2, 3, 4, 0xe8, 0x03, 1])?;
         wal.write_all(&[5; 100])?;
     }
@@ -539,15 +542,16 @@ async fn torn_unsynced_record_is_truncated() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// A corrupt row in a table file is never served and never lost. The leader, which reads the row to
-/// deliver it, stops, logs the corruption, and is replaced by a new replica while all users are
-/// served. See [`check_replica_replacement`].
+/// A corrupt row in a table file is never served and never lost. The leader detects the corruption
+/// when it reads the row for delivery. It then logs the error, stops, and is replaced by a new
+/// replica, while the cluster keeps serving all users. See [`check_replica_replacement`].
 #[tokio::test]
 async fn corrupt_row_on_leader_triggers_replica_replacement() -> Result<()> {
     check_replica_replacement(true).await
 }
 
-/// The same for a follower, which reads the rows when it applies their acknowledgment.
+/// A follower with a corrupt row is also replaced. It reads the row when it applies the
+/// acknowledgment.
 #[tokio::test]
 async fn corrupt_row_on_follower_triggers_replica_replacement() -> Result<()> {
     check_replica_replacement(false).await
@@ -556,9 +560,9 @@ async fn corrupt_row_on_follower_triggers_replica_replacement() -> Result<()> {
 /// Restarts all nodes, which flushes an offline user's queue to table files. Under load, flips one
 /// bit in each piece of each queued row on one running node, and then lets the user listen. The
 /// leader reads the rows to deliver them, and all replicas read them to apply the acknowledgment.
-async fn check_replica_replacement(at_leader: bool) -> Result<()> {
+async fn check_replica_replacement(on_leader: bool) -> Result<()> {
     let mut fixture = Fixture::start_for(&[BOB]).await?;
-    let marks = BodyMarkers::new(&fixture.bodies);
+    let markers = BodyMarkers::new(&fixture.bodies);
     // Followers defer applying entries. Applied rows are synced along with later log entries, so a
     // restarted node need not reapply them.
     poll_until(
@@ -589,11 +593,11 @@ async fn check_replica_replacement(at_leader: bool) -> Result<()> {
     let corrupt = async {
         let shard = fixture.cluster.shard_of(BOB);
         let leader = fixture.cluster.leader_of(BOB).await?;
-        let victim = if at_leader { leader } else { leader % 3 + 1 };
-        let (old, _) = replica_status(&fixture.cluster, shard, victim).await?;
+        let victim = if on_leader { leader } else { leader % 3 + 1 };
+        let (old_id, _) = replica_status(&fixture.cluster, shard, victim).await?;
         let data_dir = fixture.cluster.local.node(victim).data_dir();
         let rows = poll_until(STEP_TIMEOUT, "queued rows in table files", async || {
-            let (mut rows, _) = marks.find(&data_dir)?;
+            let (mut rows, _) = markers.find(&data_dir)?;
             rows.retain(|piece| is_state_table(&piece.file));
             Ok((!rows.is_empty()).then_some(rows))
         });
@@ -607,13 +611,13 @@ async fn check_replica_replacement(at_leader: bool) -> Result<()> {
             flip_bit(&row.file, row.offset)?;
         }
         fixture.receive().await?;
-        let new = poll_until(STEP_TIMEOUT, "a new voting replica", async || {
-            let (new, all_are_voters) = replica_status(&fixture.cluster, shard, victim).await?;
-            Ok((all_are_voters && new != old).then_some(new))
+        let new_id = poll_until(STEP_TIMEOUT, "a new voting replica", async || {
+            let (new_id, all_are_voters) = replica_status(&fixture.cluster, shard, victim).await?;
+            Ok((all_are_voters && new_id != old_id).then_some(new_id))
         });
         println!(
-            "node {victim}: replica {old} of shard {shard} was replaced by {}",
-            new.await?
+            "node {victim}: replica {old_id} of shard {shard} was replaced by {}",
+            new_id.await?
         );
         let log = fixture.cluster.log(victim)?;
         ensure!(log.contains("replica is corrupt; stopping it"), "{log}");
@@ -634,7 +638,8 @@ async fn check_replica_replacement(at_leader: bool) -> Result<()> {
 fn is_state_table(file: &Path) -> bool {
     const NAME: &[u8] = b"namestate";
     let is_table = file.extension().is_some_and(|ext| ext == "sst");
-    is_table && fs::read(file).is_ok_and(|bytes| bytes.windows(NAME.len()).any(|at| at == NAME))
+    is_table
+        && fs::read(file).is_ok_and(|bytes| bytes.windows(NAME.len()).any(|window| window == NAME))
 }
 
 /// Returns the ID of node `k`'s replica of a shard, and whether all replicas of the shard are

@@ -52,7 +52,8 @@ fn panels(dashboard: &Value) -> impl Iterator<Item = &Value> {
     dashboard["panels"].as_array().into_iter().flatten()
 }
 
-/// Splits the runbook into titles and bodies. There is one section per alert, plus some others.
+/// Splits the runbook into sections, each a title and a body. There is one section per alert, plus
+/// a few others.
 fn sections(runbook: &str) -> Vec<(&str, &str)> {
     let sections = runbook.split("\n## ").skip(1);
     sections
@@ -75,8 +76,9 @@ fn every_alert_has_a_runbook_section() -> Result<()> {
     let alerts = alerts(&rules);
     let sections = sections(&runbook);
     let names = sections.iter().map(|(name, _)| *name);
-    let documented: BTreeSet<&str> = names.filter(|name| name.starts_with("Roost")).collect();
-    assert_eq!(alerts, documented);
+    let documented_alerts: BTreeSet<&str> =
+        names.filter(|name| name.starts_with("Roost")).collect();
+    assert_eq!(alerts, documented_alerts);
     for alert in &alerts {
         let link = format!("runbook: {RUNBOOK}#{}\n", alert.to_lowercase());
         ensure!(
@@ -218,13 +220,13 @@ async fn generate_load(cluster: &TestCluster) -> Result<()> {
             .wait_status(&response, Status::Read, STEP_TIMEOUT)
             .await?;
     }
-    let rejected = sender
+    let rejection = sender
         .client()
         .send("nobody", "hello", SendOptions::default())
         .await?
         .await?;
     ensure!(
-        !rejected.is_accepted(),
+        !rejection.is_accepted(),
         "a message to an unknown account was accepted"
     );
     sender.close().await;

@@ -7,8 +7,8 @@ use roost_client::SendResult;
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Sends the ID `once` several times, waiting for each response. Otherwise, the client library
-/// would hold back the second send until the first completes.
+/// Sends a message with the ID `once` several times. Waits for each response, because the client
+/// library would hold back a second send until the first completes.
 async fn send_repeatedly(client: &RecordingClient, times: usize) -> Result<Vec<SendResult>> {
     let mut responses = Vec::new();
     for _ in 0..times {
@@ -18,24 +18,25 @@ async fn send_repeatedly(client: &RecordingClient, times: usize) -> Result<Vec<S
     Ok(responses)
 }
 
-/// One ID produces one entry and always the same response.
+/// Sends with the same ID produce one entry and always get the same response.
 ///
-/// Sends it 100 times over two connections to different nodes, with one send in flight on each, and
-/// kills the recipient's leader during the last fifty. The next message must be the second entry.
+/// The message is sent 100 times over two connections to different nodes, with one send in flight
+/// on each. The recipient's shard leader is killed during the last 50 sends. The next message must
+/// be the second entry.
 #[tokio::test]
 async fn hundred_sends_of_one_id_create_one_entry() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
     let leader = cluster.leader_of(BOB).await?;
-    let others = [1 + leader % 3, 1 + (leader + 1) % 3];
+    let other_nodes = [1 + leader % 3, 1 + (leader + 1) % 3];
     let first_client = RecordingClient::connect(
         &cluster.history,
-        cluster.client_options_via(others[0], &ann),
+        cluster.client_options_via(other_nodes[0], &ann),
     )?;
     let second_client = RecordingClient::connect(
         &cluster.history,
-        cluster.client_options_via(others[1], &ann),
+        cluster.client_options_via(other_nodes[1], &ann),
     )?;
 
     let (first, second) = futures::try_join!(
@@ -65,7 +66,7 @@ async fn hundred_sends_of_one_id_create_one_entry() -> Result<()> {
     first_client.wait_response(last, STEP_TIMEOUT).await?;
     let listener = RecordingClient::listen(
         &cluster.history,
-        cluster.client_options_via(others[1], &bob),
+        cluster.client_options_via(other_nodes[1], &bob),
         None,
     )?;
     let deliveries = listener.receive(2, STEP_TIMEOUT).await?;

@@ -7,7 +7,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::Cli;
 use roost_chaos_tests::test_cluster::{binary, poll_until, with_timeout};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
@@ -79,7 +80,7 @@ async fn cli_with_accounts(data_dir: &Path, base_port: u16, nodes: u16) -> Resul
     let cli = Cli::from_servers(&servers, &admin, directory, data_dir.join("admin.token"))?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
-        cli.run(&add).await?.expect(cli::OK)?;
+        cli.run(&add).await?.expect(cli_runner::OK)?;
     }
     Ok(cli)
 }
@@ -93,20 +94,20 @@ async fn expect_failure(mut command: Command) -> Result<String> {
 /// A new user's first steps work, and the cluster survives a crash of all processes.
 ///
 /// A second `dev` on the same ports fails with an error that names a port. Killing only `dev` also
-/// stops its nodes. A restart with a different shard count is rejected, and the next restart still
-/// has the queued message. A fresh cluster has no accounts, and prompts the user to delete
-/// credentials from the old cluster.
+/// stops its nodes. A restart with a different shard count is rejected, and the queued message is
+/// still there after the next restart. A fresh cluster has no accounts, and prompts the user to
+/// delete credentials from the old cluster.
 #[tokio::test]
 async fn dev_cluster_survives_a_crash_of_all_processes() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
     let base_port = roost_local::free_base_port(3)?;
     let shards = ["--shards", "4"];
-    let mut running = start(&data_dir, base_port, &shards).await?;
+    let mut dev_process = start(&data_dir, base_port, &shards).await?;
     let cli = cli_with_accounts(&data_dir, base_port, 3).await?;
     cli.run(&["send", "--as", ANN, "--to", BOB, "hello"])
         .await?
-        .expect(cli::OK)?;
+        .expect(cli_runner::OK)?;
 
     let stderr = expect_failure(dev_command(
         &directory.path().join("other"),
@@ -121,30 +122,30 @@ async fn dev_cluster_survives_a_crash_of_all_processes() -> Result<()> {
         "the error names no port: {stderr}"
     );
 
-    running.kill().await?;
+    dev_process.kill().await?;
     wait_for_nodes_to_exit(base_port).await?;
     let stderr = expect_failure(dev_command(&data_dir, base_port, &["--shards", "8"])?).await?;
     ensure!(stderr.contains("shards"), "{stderr}");
 
-    let mut running = start(&data_dir, base_port, &[]).await?;
+    let mut dev_process = start(&data_dir, base_port, &[]).await?;
     let listen = ["listen", "--as", BOB, "--count", "1", "--json"];
-    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli_runner::OK)?.json()?;
     ensure!(received[0]["body"] == "hello", "{received:?}");
-    running.kill().await?;
+    dev_process.kill().await?;
     wait_for_nodes_to_exit(base_port).await?;
 
-    let mut running = start(&data_dir, base_port, &["--fresh", "--shards", "4"]).await?;
+    let mut dev_process = start(&data_dir, base_port, &["--fresh", "--shards", "4"]).await?;
     let add = ["account", "add", ANN, "--device", "phone"];
-    let old = cli.run(&add).await?.expect(cli::USAGE)?;
+    let add_output = cli.run(&add).await?.expect(cli_runner::USAGE)?;
     let remove = ["account", "remove", ANN, "--device", "phone"];
-    let unknown = cli.run(&remove).await?.expect(cli::REJECTED)?;
+    let remove_output = cli.run(&remove).await?.expect(cli_runner::REJECTED)?;
     let file = cli.credentials_file(ANN, "phone");
-    for stderr in [old.stderr, unknown.stderr] {
+    for stderr in [add_output.stderr, remove_output.stderr] {
         ensure!(stderr.contains("delete") && file.exists(), "{stderr}");
     }
     fs::remove_file(file)?;
-    cli.run(&add).await?.expect(cli::OK)?;
-    running.kill().await?;
+    cli.run(&add).await?.expect(cli_runner::OK)?;
+    dev_process.kill().await?;
     wait_for_nodes_to_exit(base_port).await
 }
 
@@ -222,13 +223,13 @@ async fn respawn_restarts_a_dead_node() -> Result<()> {
     let data_dir = directory.path().join("dev");
     let base_port = roost_local::free_base_port(1)?;
     let extra_args = ["--nodes", "1", "--shards", "4", "--respawn"];
-    let mut running = start(&data_dir, base_port, &extra_args).await?;
-    let mut stderr = DevStderr::take_from(&mut running)?;
+    let mut dev_process = start(&data_dir, base_port, &extra_args).await?;
+    let mut stderr = DevStderr::take_from(&mut dev_process)?;
     let cli = cli_with_accounts(&data_dir, base_port, 1).await?;
     for text in ["first", "second"] {
         let send = ["send", "--as", ANN, "--to", BOB, text, "--timeout", "60s"];
-        cli.run(&send).await?.expect(cli::OK)?;
-        let killed = kill_node(&running, 1)?;
+        cli.run(&send).await?.expect(cli_runner::OK)?;
+        let killed_pid = kill_node(&dev_process, 1)?;
         let exit_line = stderr.wait_for_line("node-1 has ended").await?;
         ensure!(
             exit_line.contains("signal: 9") && exit_line.contains("it will be restarted"),
@@ -237,34 +238,34 @@ async fn respawn_restarts_a_dead_node() -> Result<()> {
         stderr.wait_for_line("node-1 was restarted").await?;
         // A process that has just started has no arguments yet, so it cannot be identified.
         let pid = poll_until(STEP_TIMEOUT, "a process running node 1", async || {
-            node_pid(&running, 1)
+            node_pid(&dev_process, 1)
         });
         ensure!(
-            pid.await? != killed,
+            pid.await? != killed_pid,
             "the killed process is still running node 1"
         );
         let listen = ["listen", "--as", BOB, "--count", "1", "--json"];
-        let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+        let received = cli.run(&listen).await?.expect(cli_runner::OK)?.json()?;
         ensure!(received[0]["body"] == text, "{received:?}");
     }
-    cli::interrupt(&running)?;
-    let status = with_timeout(STEP_TIMEOUT, "the end of roost dev", running.wait()).await??;
-    ensure!(status.code() == Some(cli::OK), "{status}");
+    cli_runner::interrupt(&dev_process)?;
+    let status = with_timeout(STEP_TIMEOUT, "the end of roost dev", dev_process.wait()).await??;
+    ensure!(status.code() == Some(cli_runner::OK), "{status}");
     wait_for_nodes_to_exit(base_port).await
 }
 
-/// Without `--respawn`, a dead node is reported and stays down while the others keep serving. When
-/// no node remains, `dev` exits with the documented code.
+/// Without `--respawn`, a dead node is reported and stays down while the other nodes keep serving.
+/// When no node remains, `dev` exits with the documented code.
 #[tokio::test]
 async fn dead_node_stays_down_without_respawn() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
     let base_port = roost_local::free_base_port(3)?;
-    let mut running = start(&data_dir, base_port, &["--shards", "4"]).await?;
-    let mut stderr = DevStderr::take_from(&mut running)?;
+    let mut dev_process = start(&data_dir, base_port, &["--shards", "4"]).await?;
+    let mut stderr = DevStderr::take_from(&mut dev_process)?;
     let cli = cli_with_accounts(&data_dir, base_port, 3).await?;
     for k in [2, 1, 3] {
-        kill_node(&running, k)?;
+        kill_node(&dev_process, k)?;
         let exit_line = stderr.wait_for_line(&format!("node-{k} has ended")).await?;
         ensure!(
             exit_line.contains("signal: 9")
@@ -273,14 +274,14 @@ async fn dead_node_stays_down_without_respawn() -> Result<()> {
         );
         if k == 2 {
             let send = ["send", "--as", ANN, "--to", BOB, "on", "--timeout", "60s"];
-            cli.run(&send).await?.expect(cli::OK)?;
-            let pid = node_pid(&running, k)?;
+            cli.run(&send).await?.expect(cli_runner::OK)?;
+            let pid = node_pid(&dev_process, k)?;
             ensure!(pid.is_none(), "process {pid:?} is running node {k}");
         }
     }
     stderr.wait_for_line("all nodes have exited").await?;
-    let status = with_timeout(STEP_TIMEOUT, "the end of roost dev", running.wait()).await??;
-    ensure!(status.code() == Some(cli::INTERNAL), "{status}");
+    let status = with_timeout(STEP_TIMEOUT, "the end of roost dev", dev_process.wait()).await??;
+    ensure!(status.code() == Some(cli_runner::INTERNAL), "{status}");
     let mut stderr = stderr.history.iter();
     ensure!(
         !stderr.any(|line| line.contains("was restarted")),

@@ -14,17 +14,17 @@ use roost_client::{Options, Status};
 use tokio::time::{Instant, sleep};
 
 use crate::STEP_TIMEOUT;
-use crate::file_search::list_files;
+use crate::data_dir_scanner::list_files;
 
-/// The numbers share no prefix, because table files use prefix compression for keys.
+/// The two phone numbers share no prefix, because table files use prefix compression for keys.
 const ERASED: &str = "+4915112345678";
 const OTHER: &str = "+33698765432";
 /// Value of `storage.purge_deadline_ms` in this test.
 const PURGE_DEADLINE: Duration = Duration::from_secs(9);
 /// Interval between scans of all files.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
-/// RocksDB's manifest holds the first and last key of each table file, including deleted ones,
-/// until it is rewritten, which happens at every start.
+/// RocksDB's manifest holds the first and last key of each table file, including deleted files,
+/// until the manifest is rewritten at the next start.
 const MANIFEST_PREFIX: &str = "MANIFEST";
 
 /// Once an account is removed and the other user has fetched everything, the account's number is
@@ -73,10 +73,10 @@ async fn erased_user_is_purged_from_all_files() -> Result<()> {
     for k in 1..=3 {
         cluster.kill(k).await?;
         cluster.restart(k).await?;
-        let found = files_with_number(&cluster.local.node(k).data_dir())?;
+        let matching_files = files_with_number(&cluster.local.node(k).data_dir())?;
         ensure!(
-            found.is_empty(),
-            "{found:?} still contain the user after a restart"
+            matching_files.is_empty(),
+            "{matching_files:?} still contain the user after a restart"
         );
     }
     cluster.finish().await
@@ -113,15 +113,15 @@ async fn exchange(
 
 /// Waits until no file contains the user's number. A scan that starts after the deadline must find
 /// none.
-async fn wait_for_purge(cluster: &TestCluster, removed: Instant) -> Result<()> {
+async fn wait_for_purge(cluster: &TestCluster, removed_at: Instant) -> Result<()> {
     loop {
-        let elapsed = removed.elapsed();
-        let mut found = Vec::new();
+        let elapsed = removed_at.elapsed();
+        let mut matching_files = Vec::new();
         for node in cluster.local.nodes() {
-            found.extend(files_with_number(&node.data_dir())?);
+            matching_files.extend(files_with_number(&node.data_dir())?);
         }
-        found.retain(|file| !is_manifest(file));
-        if found.is_empty() {
+        matching_files.retain(|file| !is_manifest(file));
+        if matching_files.is_empty() {
             println!(
                 "purged from every file {elapsed:?} after the removal; the deadline is \
                  {PURGE_DEADLINE:?}"
@@ -130,7 +130,7 @@ async fn wait_for_purge(cluster: &TestCluster, removed: Instant) -> Result<()> {
         }
         ensure!(
             elapsed < PURGE_DEADLINE,
-            "{found:?} still contain the user {elapsed:?} after the removal"
+            "{matching_files:?} still contain the user {elapsed:?} after the removal"
         );
         sleep(SCAN_INTERVAL).await;
     }
@@ -143,7 +143,7 @@ fn is_manifest(file: &Path) -> bool {
 
 /// Returns all files under a directory that contain the erased number.
 fn files_with_number(directory: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+    let mut matching_files = Vec::new();
     for file in list_files(directory)? {
         let bytes = match fs::read(&file) {
             Ok(bytes) => bytes,
@@ -155,8 +155,8 @@ fn files_with_number(directory: &Path) -> Result<Vec<PathBuf>> {
             .windows(ERASED.len())
             .any(|part| part == ERASED.as_bytes())
         {
-            found.push(file);
+            matching_files.push(file);
         }
     }
-    Ok(found)
+    Ok(matching_files)
 }

@@ -70,7 +70,7 @@ async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result
     let mut next = async || {
         with_timeout(STEP_TIMEOUT, "a frame", responses.message())
             .await??
-            .and_then(|it| it.frame)
+            .and_then(|payload| payload.frame)
             .context("the session is closed")
     };
     let Frame::Welcome(welcome) = next().await? else {
@@ -92,7 +92,7 @@ async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result
         }))?)?;
         let response = next().await?;
         ensure!(
-            matches!(&response, Frame::Send(it) if it.error.as_ref().map(v1::Error::code) == code),
+            matches!(&response, Frame::Send(payload) if payload.error.as_ref().map(v1::Error::code) == code),
             "{response:?}"
         );
     }
@@ -102,7 +102,7 @@ async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result
     })?;
     let goodbye = next().await?;
     ensure!(
-        matches!(&goodbye, Frame::Goodbye(it) if it.error.as_ref().map(v1::Error::code) == Some(Code::Invalid)),
+        matches!(&goodbye, Frame::Goodbye(payload) if payload.error.as_ref().map(v1::Error::code) == Some(Code::Invalid)),
         "{goodbye:?}"
     );
     cluster.finish().await

@@ -1,11 +1,12 @@
-//! Groups, through the CLI and across leader failovers.
+//! Group tests, covering the CLI and leader failovers.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
-use roost_chaos_tests::cli::{self, Cli, Output};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::{Cli, Output};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::{Accounts, AttachOptions, Client, Incoming, SendOptions, SendResult, Status};
 
@@ -15,7 +16,7 @@ use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 const DAVE: &str = "+15550004";
 
 async fn run(cli: &Cli, args: &[&str]) -> Result<Output> {
-    cli.run(args).await?.expect(cli::OK)
+    cli.run(args).await?.expect(cli_runner::OK)
 }
 
 /// The group commands in the README work as described. Ann sends to a group with Bob and Carol, and
@@ -24,12 +25,12 @@ async fn run(cli: &Cli, args: &[&str]) -> Result<Output> {
 async fn readme_group_commands_work() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     run(&cli, &["account", "add", CAROL, "--device", "phone"]).await?;
-    let created = run(
+    let create_output = run(
         &cli,
         &["group", "create", "--as", ANN, "Friends", BOB, CAROL],
     )
     .await?;
-    let group = created.stdout.trim();
+    let group = create_output.stdout.trim();
     let sent = ["send", "--as", ANN, "--to", group, "Good morning", "--json"];
     let sent = run(&cli, &sent).await?.json()?;
     let seq = column(&sent, "seq")[0].to_string();
@@ -74,8 +75,10 @@ async fn readme_group_commands_work() -> Result<()> {
     )
     .await?;
     run(&cli, &["group", "remove", "--as", ANN, group, ANN]).await?;
-    let rejected = ["send", "--as", ANN, "--to", group, "Still there?"];
-    cli.run(&rejected).await?.expect(cli::REJECTED)?;
+    let rejected_args = ["send", "--as", ANN, "--to", group, "Still there?"];
+    cli.run(&rejected_args)
+        .await?
+        .expect(cli_runner::REJECTED)?;
     cluster.finish().await
 }
 
@@ -126,8 +129,8 @@ async fn receive_messages(
     Ok(received)
 }
 
-/// Every other member receives each group message once, and all in the same order, across
-/// failovers.
+/// Across failovers, each group message reaches every member except its sender exactly once, and
+/// all members see the same order.
 ///
 /// Three members send while the leaders of the group's shard and of a member's shard are killed.
 /// The fourth member connects at the end, and only then are the messages reported as delivered.
@@ -139,10 +142,10 @@ async fn members_receive_each_message_once_across_failovers() -> Result<()> {
         members.push(cluster.add_device(user, "phone").await?);
     }
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
-    let others = members[1..].iter().map(|member| member.user.clone());
-    let created = accounts.login(&members[0])?;
-    let group = created
-        .create_group("Friends", others.collect())
+    let other_members = members[1..].iter().map(|member| member.user.clone());
+    let owner = accounts.login(&members[0])?;
+    let group = owner
+        .create_group("Friends", other_members.collect())
         .await?
         .group;
     let connect = |index: usize| {
@@ -160,7 +163,7 @@ async fn members_receive_each_message_once_across_failovers() -> Result<()> {
         let writing = try_join_all(writers.iter().map(|writer| send_messages(writer, &group)));
         let reading = writers
             .iter()
-            .map(|it| receive_messages(it, &group, 2 * MESSAGES));
+            .map(|client| receive_messages(client, &group, 2 * MESSAGES));
         tokio::try_join!(writing, try_join_all(reading))
     };
     let kill = async {

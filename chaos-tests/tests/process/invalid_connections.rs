@@ -1,4 +1,5 @@
-//! Connections that do not come from Roost clients: silent, slow, or with invalid data.
+//! Connections that do not come from Roost clients and that send nothing, send too slowly, or send
+//! invalid data.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -100,8 +101,9 @@ async fn closes_connections_without_a_request_on_every_port() -> Result<()> {
     cluster.finish().await
 }
 
-/// Opens a session on this connection, sends these bytes as a frame after the hello, and returns
-/// the error in the node's goodbye. The bytes are encoded as field 1, like the hello in its frame.
+/// Opens a session on `channel`, sends a hello followed by `frame`, and returns the error in the
+/// node's goodbye. The bytes of `frame` are encoded as field 1, the same field that holds the
+/// hello.
 pub(crate) async fn goodbye_after(
     channel: Channel,
     device: &Credentials,

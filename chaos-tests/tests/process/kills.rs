@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
-use roost_chaos_tests::cli::{self, Cli, Running};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::{Cli, Running};
 use roost_chaos_tests::history::{ClientId, Digest, Event, MessageRef};
 use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, device, with_timeout};
@@ -98,7 +99,7 @@ async fn no_message_is_accepted_without_quorum() -> Result<()> {
             .await?
             .save(cli.credentials())?;
     }
-    let through_1 = cli.with_server(cluster.local.node(1).client_url());
+    let node_1_cli = cli.with_server(cluster.local.node(1).client_url());
     cluster.kill(2).await?;
     cluster.kill(3).await?;
     let send = [
@@ -114,14 +115,18 @@ async fn no_message_is_accepted_without_quorum() -> Result<()> {
         "12s",
         "--json",
     ];
-    let lines = through_1
+    let lines = node_1_cli
         .run(&send)
         .await?
-        .expect(cli::UNAVAILABLE)?
+        .expect(cli_runner::UNAVAILABLE)?
         .json()?;
     ensure!(lines[0]["status"] == "unknown", "{lines:?}");
     cluster.restart(2).await?;
-    let lines = through_1.run(&send).await?.expect(cli::OK)?.json()?;
+    let lines = node_1_cli
+        .run(&send)
+        .await?
+        .expect(cli_runner::OK)?
+        .json()?;
     ensure!(lines[0]["seq"] == 1, "{lines:?}");
     cluster.finish().await
 }
@@ -134,11 +139,11 @@ const BATCHES: usize = 4;
 const SENDER_TIMEOUT: &str = "170s";
 const LOAD_TIMEOUT: Duration = Duration::from_secs(170);
 
-/// Each device receives all accepted messages, once and in order.
+/// Each device receives all accepted messages exactly once and in order.
 ///
-/// Four parallel `roost send` processes send 10,400 lines from three devices of two users to two
-/// users with three devices. Each node in turn is killed during one batch, and restarted during the
-/// next.
+/// Four parallel `roost send` processes send 10,400 lines. There are two senders and two
+/// recipients, with three devices in total on each side. Each node in turn is killed during one
+/// batch, and restarted during the next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
@@ -150,37 +155,40 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
         (dan, "phone", BOB),
         (dan, "phone", CAROL),
     ];
-    let mut sending = Vec::new();
+    let mut sender_devices = Vec::new();
     for (user, name) in [(ANN, "phone"), (ANN, "laptop"), (dan, "phone")] {
         let credentials = cluster.add_device(user, name).await?;
         credentials.save(cli.credentials())?;
-        sending.push(credentials);
+        sender_devices.push(credentials);
     }
-    let mut listening = Vec::new();
+    let mut listener_devices = Vec::new();
     for (user, name) in [(BOB, "phone"), (BOB, "laptop"), (CAROL, "phone")] {
-        listening.push(cluster.add_device(user, name).await?);
+        listener_devices.push(cluster.add_device(user, name).await?);
     }
     let text = Arc::new(text_corpus::lines(LINES * senders.len()).await?);
 
-    let allowed = watch::Sender::new(0);
+    let released_lines = watch::Sender::new(0);
     let received = watch::Sender::new(0);
-    let clients = listening
+    let clients = listener_devices
         .iter()
         .map(|device| {
             RecordingClient::listen(&cluster.history, cluster.client_options(device), None)
         })
         .collect::<Result<Vec<_>>>()?;
-    let listeners = clients.into_iter().zip(&listening).map(|(client, device)| {
-        let expected = LINES
-            * senders
-                .iter()
-                .filter(|(_, _, to)| *to == device.user)
-                .count();
-        listen(client, expected, received.clone())
-    });
+    let listeners = clients
+        .into_iter()
+        .zip(&listener_devices)
+        .map(|(client, device)| {
+            let expected = LINES
+                * senders
+                    .iter()
+                    .filter(|(_, _, to)| *to == device.user)
+                    .count();
+            listen(client, expected, received.clone())
+        });
     let mut loads = Vec::new();
     for (number, (user, name, to)) in senders.iter().enumerate() {
-        let credentials = sending
+        let credentials = sender_devices
             .iter()
             .find(|device| device.user == *user && device.device_name == *name)
             .context("a sender has no account")?;
@@ -192,7 +200,7 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
             id: format!("s{number}"),
             text: Arc::clone(&text),
             lines: number * LINES..(number + 1) * LINES,
-            allowed: allowed.subscribe(),
+            released_lines: released_lines.subscribe(),
         });
     }
     let total = LINES * senders.len() + 3 * LINES; // Bob's messages are delivered to two devices.
@@ -203,12 +211,12 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
         );
         all.map(drop)
     };
-    let kills = kill_in_turn(&mut cluster, &allowed, received.subscribe(), total);
+    let kills = kill_in_turn(&mut cluster, &released_lines, received.subscribe(), total);
     with_timeout(LOAD_TIMEOUT, "the load", async {
         futures::try_join!(load, kills)
     })
     .await??;
-    for device in &listening {
+    for device in &listener_devices {
         record_drained(&cluster.history, device);
     }
     cluster.finish().await
@@ -218,14 +226,14 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
 /// during the next.
 async fn kill_in_turn(
     cluster: &mut TestCluster,
-    allowed: &watch::Sender<usize>,
+    released_lines: &watch::Sender<usize>,
     mut received: watch::Receiver<usize>,
     total: usize,
 ) -> Result<()> {
     let batch_lines = LINES / BATCHES;
     for k in 1..=3 {
         let batches = usize::from(k);
-        allowed.send_replace(batch_lines * batches);
+        released_lines.send_replace(batch_lines * batches);
         let half = total / BATCHES * batches - total / BATCHES / 2;
         received.wait_for(|received| *received >= half).await?;
         let in_flight = total / BATCHES * batches - *received.borrow();
@@ -234,10 +242,10 @@ async fn kill_in_turn(
             "no message was in flight when node {k} was about to be killed"
         );
         cluster.kill(k).await?;
-        allowed.send_replace(batch_lines * batches + batch_lines / 2);
+        released_lines.send_replace(batch_lines * batches + batch_lines / 2);
         cluster.restart(k).await?;
     }
-    allowed.send_replace(LINES);
+    released_lines.send_replace(LINES);
     Ok(())
 }
 
@@ -273,12 +281,12 @@ struct Load {
     id: String,
     text: Arc<Vec<String>>,
     lines: std::ops::Range<usize>,
-    allowed: watch::Receiver<usize>,
+    released_lines: watch::Receiver<usize>,
 }
 
 impl Load {
     async fn run(self) -> Result<()> {
-        let run = self.history.start_client(&device(&self.credentials), None);
+        let client_id = self.history.start_client(&device(&self.credentials), None);
         let lines = self.text[self.lines.clone()].to_vec();
         let name = format!("{}/{}", self.credentials.user, self.credentials.device_name);
         let args = [
@@ -293,26 +301,28 @@ impl Load {
             SENDER_TIMEOUT,
             "--json",
         ];
-        let (stdin, mut call) = self.cli.start_with_input(&args)?;
-        let allowed = self.allowed.clone();
+        let (stdin, mut process) = self.cli.start_with_input(&args)?;
+        let released_lines = self.released_lines.clone();
         futures::try_join!(
-            self.feed(run, &lines, stdin, allowed),
-            self.read_responses(run, lines.len(), &mut call)
+            self.feed(client_id, &lines, stdin, released_lines),
+            self.read_responses(client_id, lines.len(), &mut process)
         )?;
-        call.finish(STEP_TIMEOUT).await
+        process.finish(STEP_TIMEOUT).await
     }
 
     async fn feed(
         &self,
-        run: ClientId,
+        client_id: ClientId,
         lines: &[String],
         mut stdin: ChildStdin,
-        mut allowed: watch::Receiver<usize>,
+        mut released_lines: watch::Receiver<usize>,
     ) -> Result<()> {
         for (number, line) in (1..).zip(lines) {
-            allowed.wait_for(|allowed| *allowed >= number).await?;
+            released_lines
+                .wait_for(|released_lines| *released_lines >= number)
+                .await?;
             self.history.record(Event::Sent {
-                client: run,
+                client: client_id,
                 to: self.to.clone(),
                 id: format!("{}-{number}", self.id),
                 body: Digest::of(line.as_bytes()),
@@ -323,16 +333,22 @@ impl Load {
         Ok(())
     }
 
-    async fn read_responses(&self, run: ClientId, count: usize, call: &mut Running) -> Result<()> {
+    async fn read_responses(
+        &self,
+        client_id: ClientId,
+        count: usize,
+        process: &mut Running,
+    ) -> Result<()> {
         for number in 1..=count {
-            let response = call.json(LOAD_TIMEOUT).await?;
+            let response = process.json(LOAD_TIMEOUT).await?;
             let id = format!("{}-{number}", self.id);
-            // The response to a message that was resent after a kill has its current status.
+            // If a message was resent after a kill, the response carries the message's current
+            // status.
             let status = &response["status"];
-            let accepted = status == "accepted" || status == "delivered";
-            ensure!(response["id"] == id.as_str() && accepted, "{response}");
+            let is_accepted = status == "accepted" || status == "delivered";
+            ensure!(response["id"] == id.as_str() && is_accepted, "{response}");
             self.record_accepted(
-                run,
+                client_id,
                 id,
                 response["seq"]
                     .as_u64()

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::recording_client::RecordingClient;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until};
-use roost_chaos_tests::xmpp::Account;
+use roost_chaos_tests::xmpp_client::Account;
 use roost_client::{Accounts, AttachOptions, Client, Incoming, Trust, message_text};
 use tokio::process::Command;
 

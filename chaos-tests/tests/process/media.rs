@@ -10,8 +10,8 @@ use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use prost::Message as _;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_chaos_tests::xmpp::{Account, XmppClient};
-use roost_chaos_tests::{cli, test_cluster};
+use roost_chaos_tests::xmpp_client::{Account, XmppClient};
+use roost_chaos_tests::{cli_runner, test_cluster};
 use roost_client::{
     Accounts, AttachOptions, Client, Code, Credentials, Error, File, Incoming, Kind, SendOptions,
     message_file,
@@ -23,7 +23,7 @@ use tokio::process::Child;
 use tokio::sync::Notify;
 
 use crate::command_line::{column, start_with_users};
-use crate::examples::Python;
+use crate::doc_examples::Python;
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 /// Returns file content that does not repeat within a block.
@@ -53,29 +53,29 @@ pub(crate) fn count_copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize
 #[tokio::test]
 async fn cli_sends_and_saves_files() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
-    let saved = cluster.directory().join("saved");
-    fs::create_dir(&saved)?;
+    let save_dir = cluster.directory().join("saved");
+    fs::create_dir(&save_dir)?;
     for (name, text) in [("coffee.jpg", "Look!"), ("coffee.mp4", "")] {
         let path = format!("{PHOTOS}{name}");
         let send = ["send", "--as", ANN, "--to", BOB, "--file", &path, text];
-        cli.run(&send).await?.expect(cli::OK)?;
+        cli.run(&send).await?.expect(cli_runner::OK)?;
     }
     ensure!(
         count_copies(&cluster, &[1])? == 2,
         "expected two files on the node"
     );
-    let directory = saved.to_str().context("the path is not valid UTF-8")?;
+    let directory = save_dir.to_str().context("the path is not valid UTF-8")?;
     let listen = [
         "listen", "--as", BOB, "--count", "2", "--save", directory, "--json",
     ];
-    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli_runner::OK)?.json()?;
     ensure!(
         column(&received, "body") == ["coffee.jpg (48 kB): Look!", "coffee.mp4 (47 kB)"]
             && column(&received, "kind") == ["file", "file"],
         "{received:?}"
     );
     for name in ["coffee.jpg", "coffee.mp4"] {
-        let is_identical = fs::read(saved.join(name))? == fs::read(format!("{PHOTOS}{name}"))?;
+        let is_identical = fs::read(save_dir.join(name))? == fs::read(format!("{PHOTOS}{name}"))?;
         ensure!(is_identical, "{name} has changed");
     }
     ensure!(
@@ -103,13 +103,13 @@ async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
     let started = Notify::new();
     let ann = accounts.login(&users[0])?;
     let on_progress = |_, _| started.notify_one();
-    let uploading = with_timeout(
+    let upload = with_timeout(
         STEP_TIMEOUT * 2,
         "an upload",
         ann.upload(&path, BOB, on_progress),
     );
     let (file, ()) = tokio::try_join!(
-        async { Ok(uploading.await??) },
+        async { Ok(upload.await??) },
         kill_during_transfer(&mut cluster, 1, &started)
     )?;
     ensure!(
@@ -118,20 +118,22 @@ async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
     );
 
     let carol = accounts.login(&users[2])?;
-    let stolen = carol
+    let unauthorized_download = carol
         .download(ANN, &file, directory.path(), |_, _| ())
         .await;
-    let is_not_found =
-        |error: &Error| matches!(error, Error::Rejected(it) if it.code == Code::NotFound);
-    ensure!(stolen.as_ref().is_err_and(is_not_found), "{stolen:?}");
+    let is_not_found = |error: &Error| matches!(error, Error::Rejected(rejection) if rejection.code == Code::NotFound);
+    ensure!(
+        unauthorized_download.as_ref().is_err_and(is_not_found),
+        "{unauthorized_download:?}"
+    );
 
     let started = Notify::new();
     let on_progress = |_, _| started.notify_one();
     let bob = accounts.login(&users[1])?;
-    let downloading = bob.download(ANN, &file, directory.path(), on_progress);
-    let downloading = with_timeout(STEP_TIMEOUT * 2, "a download", downloading);
+    let download = bob.download(ANN, &file, directory.path(), on_progress);
+    let download = with_timeout(STEP_TIMEOUT * 2, "a download", download);
     let (saved, ()) = tokio::try_join!(
-        async { Ok(downloading.await??) },
+        async { Ok(download.await??) },
         kill_during_transfer(&mut cluster, 2, &started)
     )?;
     ensure!(saved.ends_with("video (2).mp4"), "{}", saved.display());
@@ -218,7 +220,12 @@ async fn send_request(
 
 async fn read_response(mut stream: TcpStream) -> Result<HttpResponse> {
     let mut response = Vec::new();
-    with_timeout(STEP_TIMEOUT, "an answer", stream.read_to_end(&mut response)).await??;
+    with_timeout(
+        STEP_TIMEOUT,
+        "a response",
+        stream.read_to_end(&mut response),
+    )
+    .await??;
     let end = response.windows(4).position(|window| window == b"\r\n\r\n");
     let end = end.context("incomplete HTTP response")?;
     let text = String::from_utf8_lossy(&response[..end]).into_owned();
@@ -303,7 +310,7 @@ async fn rejects_hostile_uploads() -> Result<()> {
     ensure!(
         headers
             .get("content-disposition")
-            .is_some_and(|it| it == "attachment")
+            .is_some_and(|value| value == "attachment")
     );
     let (status, _, _) = web_request(
         &cluster,
@@ -317,7 +324,7 @@ async fn rejects_hostile_uploads() -> Result<()> {
         web_request(&cluster, device, &format!("GET {location} HTTP/1.1"), b"").await?;
     ensure!(status == 404, "{status}");
     // An upload that continues after its file was deleted leaves no bytes behind, because they
-    // would be charged to no user.
+    // would not count against any user's quota.
     let announce = "POST /media HTTP/1.1\r\nUpload-Length: 3000000";
     let (_, headers, _) = web_request(&cluster, device, announce, b"").await?;
     let location = headers.get("location").context("no location header")?;
@@ -331,8 +338,10 @@ async fn rejects_hostile_uploads() -> Result<()> {
         async || {
             let (_, headers, _) =
                 web_request(&cluster, device, &format!("HEAD {location} HTTP/1.1"), b"").await?;
-            let stored = headers.get("upload-offset");
-            Ok(stored.filter(|stored| *stored == "262144").map(drop))
+            let stored_bytes = headers.get("upload-offset");
+            Ok(stored_bytes
+                .filter(|stored_bytes| *stored_bytes == "262144")
+                .map(drop))
         },
     )
     .await?;
@@ -352,14 +361,14 @@ async fn rejects_hostile_uploads() -> Result<()> {
     })
     .await?;
 
-    let forged = File {
+    let forged_file = File {
         id: "../../identity".to_owned(),
         size: 1,
         ..File::default()
     };
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let account = accounts.login(&ann)?;
-    let read = account.download(CAROL, &forged, cluster.directory(), |_, _| ());
+    let read = account.download(CAROL, &forged_file, cluster.directory(), |_, _| ());
     ensure!(
         with_timeout(STEP_TIMEOUT, "a rejection", read)
             .await?
@@ -426,7 +435,7 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     ensure!(
         headers
             .get("content-type")
-            .is_some_and(|it| it == "image/png")
+            .is_some_and(|value| value == "image/png")
     );
 
     let image = cluster.directory().join("beach.jpg");
@@ -501,8 +510,8 @@ impl Bucket {
         };
         let create = format!("PUT /{} HTTP/1.1", Self::NAME);
         poll_until(STEP_TIMEOUT, "an S3 server", async || {
-            let created = http_request(&bucket.address, None, &create, b"").await;
-            Ok(created
+            let response = http_request(&bucket.address, None, &create, b"").await;
+            Ok(response
                 .is_ok_and(|(status, ..)| status == 200)
                 .then_some(()))
         })
@@ -524,7 +533,7 @@ impl Bucket {
             .to_vec()
     }
 
-    /// Sets these environment variables for all nodes.
+    /// Sets the variables from [`Self::env`] on all nodes.
     pub(crate) fn configure(&self, cluster: &mut TestCluster) {
         for k in 1..=cluster.local.nodes().len() as u16 {
             let variables = self
@@ -577,10 +586,10 @@ impl Bucket {
 }
 
 /// Uploads never wait for the bucket, and no message refers to a lost file. While the bucket is
-/// down, requests for files stored only there get status 503.
+/// down, requests for files that exist only in the bucket get status 503.
 ///
-/// A file uploaded during an outage is readable. Once the bucket is up, the file moves there from
-/// the disks and is served from there, until Bob saves it and it is deleted.
+/// A file uploaded during an outage is readable. Once the bucket is back up, the file moves from
+/// the disks to the bucket, which serves it until Bob saves it and it is deleted.
 #[tokio::test]
 async fn files_are_tiered_to_a_bucket() -> Result<()> {
     const BYTES: usize = 9 << 20;
@@ -632,8 +641,8 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
     );
     bucket.set_running(true)?;
     let bob = accounts.login(&bob)?;
-    let saving = bob.download(ANN, &file, cluster.directory(), |_, _| ());
-    let saved = with_timeout(STEP_TIMEOUT, "a download", saving).await??;
+    let download = bob.download(ANN, &file, cluster.directory(), |_, _| ());
+    let saved = with_timeout(STEP_TIMEOUT, "a download", download).await??;
     ensure!(
         fs::read(saved)? == file_content(BYTES),
         "the file has changed"

@@ -4,7 +4,8 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::Cli;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::{AttachOptions, Client, Incoming};
 use serde_json::Value;
@@ -16,7 +17,7 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 /// Returns the nodes as listed by `roost node list --json`.
 async fn list_nodes(cli: &Cli) -> Result<Vec<Value>> {
     let output = cli.run(&["node", "list", "--json"]).await?;
-    output.expect(cli::OK)?.json()
+    output.expect(cli_runner::OK)?.json()
 }
 
 /// Waits until exactly these nodes are ready, and each shard has three replicas.
@@ -43,14 +44,14 @@ async fn wait_for_members(cli: &Cli, names: &[&str], shards: u64) -> Result<()> 
 
 async fn send(cli: &Cli, text: &str) -> Result<()> {
     let sent = cli.run(&["send", "--as", ANN, "--to", BOB, text]).await?;
-    sent.expect(cli::OK)?;
+    sent.expect(cli_runner::OK)?;
     Ok(())
 }
 
 async fn expect_messages(cli: &Cli, texts: &[&str]) -> Result<()> {
     let count = texts.len().to_string();
     let listen = ["listen", "--as", BOB, "--count", &count, "--json"];
-    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli_runner::OK)?.json()?;
     let bodies: Vec<&str> = received
         .iter()
         .filter_map(|entry| entry["body"].as_str())
@@ -78,34 +79,34 @@ async fn single_node_cluster_grows_to_three() -> Result<()> {
         directory.path(),
         token,
     )?;
-    let mut running = start(&data_dir, base_port, &["--nodes", "1", "--shards", "4"]).await?;
+    let mut dev_process = start(&data_dir, base_port, &["--nodes", "1", "--shards", "4"]).await?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
-        cli.run(&add).await?.expect(cli::OK)?;
+        cli.run(&add).await?.expect(cli_runner::OK)?;
     }
     send(&cli, "to one node").await?;
-    running.kill().await?;
+    dev_process.kill().await?;
     wait_for_nodes_to_exit(base_port).await?;
 
-    let mut running = start(&data_dir, base_port, &["--nodes", "3"]).await?;
+    let mut dev_process = start(&data_dir, base_port, &["--nodes", "3"]).await?;
     wait_for_members(&cli, &["node-1", "node-2", "node-3"], 4).await?;
-    let rejected = cli.run(&["node", "remove", "node-2"]).await?;
-    let rejected = rejected.expect(cli::REJECTED)?;
+    let rejection = cli.run(&["node", "remove", "node-2"]).await?;
+    let rejection = rejection.expect(cli_runner::REJECTED)?;
     ensure!(
-        rejected.stderr.contains("nowhere to go"),
+        rejection.stderr.contains("nowhere to go"),
         "{}",
-        rejected.stderr
+        rejection.stderr
     );
     // Killing `roost dev` also stops its nodes.
-    running.kill().await?;
+    dev_process.kill().await?;
     wait_for_nodes_to_exit(base_port).await?;
 
-    // The first node loses its disk. It restarts with an empty one, and waits to replace its former
-    // self.
+    // The first node loses its disk. It restarts with an empty disk, and waits to replace its
+    // previous membership.
     fs::remove_dir_all(data_dir.join("node-1"))?;
-    let running = dev_command(&data_dir, base_port, &[])?.spawn()?;
+    let dev_process = dev_command(&data_dir, base_port, &[])?.spawn()?;
     expect_messages(&cli, &["to one node"]).await?;
-    drop(running);
+    drop(dev_process);
     wait_for_nodes_to_exit(base_port).await
 }
 
@@ -129,21 +130,21 @@ async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
-        cli.run(&add).await?.expect(cli::OK)?;
+        cli.run(&add).await?.expect(cli_runner::OK)?;
     }
     send(&cli, "to three nodes").await?;
     let photo = format!("{PHOTOS}coffee.jpg");
     let send_photo = ["send", "--as", ANN, "--to", BOB, "--file", &photo, ""];
-    cli.run(&send_photo).await?.expect(cli::OK)?;
+    cli.run(&send_photo).await?.expect(cli_runner::OK)?;
     cluster.local.node_mut(4).start()?;
     cluster.local.node_mut(4).wait_ready().await?;
     wait_for_members(&cli, &["node-1", "node-2", "node-3", "node-4"], 4).await?;
 
-    let removed = cli
+    let output = cli
         .run(&["node", "remove", "node-1"])
         .await?
-        .expect(cli::OK)?;
-    ensure!(removed.stdout.contains("has left"), "{}", removed.stdout);
+        .expect(cli_runner::OK)?;
+    ensure!(output.stdout.contains("has left"), "{}", output.stdout);
     let copies = count_copies(&cluster, &[2, 3, 4])?;
     ensure!(copies == 3, "{copies} copies of the photograph");
     poll_until(
@@ -186,20 +187,20 @@ async fn receive(phone: &Client, last: &str) -> Result<Vec<String>> {
     with_timeout(STEP_TIMEOUT, last, receive).await?
 }
 
-/// After losing most disks, the cluster continues with the remaining data, but only on an
-/// administrator's command, and loses nothing that is sent later.
+/// After losing a majority of its disks, the cluster continues with the remaining data, but only on
+/// an administrator's command. Nothing that is sent afterwards is lost.
 ///
 /// Bob's phone is offline, and Bob's tablet has a message that node 1 lacks when the other two
-/// nodes are lost. Recovery is rejected unless the lost nodes are named, or if a named node is
-/// running. Afterwards, the phone receives the queued message, both devices receive all new ones,
-/// and the lost nodes cannot rejoin.
+/// nodes are lost. Recovery is rejected if the lost nodes are not named, or if a named node is
+/// still running. Afterwards, the phone receives the queued message, both devices receive all new
+/// messages, and the lost nodes cannot rejoin.
 #[tokio::test]
 async fn recovers_from_losing_a_majority() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(2).exclusive()).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
-        cli.run(&add).await?.expect(cli::OK)?;
+        cli.run(&add).await?.expect(cli_runner::OK)?;
     }
     let tablet = cluster.add_device(BOB, "tablet").await?;
     let tablet = Client::connect(
@@ -213,13 +214,15 @@ async fn recovers_from_losing_a_majority() -> Result<()> {
         let recover = ["shard", "recover", shard, "--accept-data-loss"];
         cli.run(&[&recover[..], options].concat()).await
     };
-    let lost = ["--lost", "node-2,node-3"];
-    for (shard, lost, reason) in [
+    let lost_args = ["--lost", "node-2,node-3"];
+    for (shard, lost_args, reason) in [
         ("0", &[][..], "needs no recovery"),
-        ("meta", &lost[..], "node-2 answers"),
+        ("meta", &lost_args[..], "node-2 is responding"),
     ] {
-        let rejected = recover(shard, lost).await?.expect(cli::REJECTED)?;
-        ensure!(rejected.stderr.contains(reason), "{}", rejected.stderr);
+        let rejection = recover(shard, lost_args)
+            .await?
+            .expect(cli_runner::REJECTED)?;
+        ensure!(rejection.stderr.contains(reason), "{}", rejection.stderr);
     }
     cluster.kill(1).await?;
     send(&cli, "only on lost disks").await?;
@@ -229,25 +232,25 @@ async fn recovers_from_losing_a_majority() -> Result<()> {
     cluster.local.node_mut(1).start()?;
 
     let report = poll_until(STEP_TIMEOUT, "node 1 answers", async || {
-        let report = recover("all", &[&lost[..], &["--dry-run"]].concat()).await?;
-        Ok((report.code == cli::OK).then_some(report.stdout))
+        let report = recover("all", &[&lost_args[..], &["--dry-run"]].concat()).await?;
+        Ok((report.code == cli_runner::OK).then_some(report.stdout))
     })
     .await?;
     let loss_warnings = report.matches("loses what was accepted after").count();
     ensure!(loss_warnings == 3, "{report}");
     for shard in ["0", "meta"] {
-        let rejected = recover(shard, &[]).await?.expect(cli::REJECTED)?;
-        ensure!(rejected.stderr.contains("--lost"), "{}", rejected.stderr);
+        let rejection = recover(shard, &[]).await?.expect(cli_runner::REJECTED)?;
+        ensure!(rejection.stderr.contains("--lost"), "{}", rejection.stderr);
     }
-    recover("all", &lost).await?.expect(cli::OK)?;
-    let new = ["one", "two", "three"];
-    for text in new {
+    recover("all", &lost_args).await?.expect(cli_runner::OK)?;
+    let new_texts = ["one", "two", "three"];
+    for text in new_texts {
         send(&cli, text).await?;
     }
     let received = receive(&tablet, "three").await?;
-    ensure!(received == new, "{received:?}");
+    ensure!(received == new_texts, "{received:?}");
     expect_messages(&cli, &["still here", "one", "two", "three"]).await?;
-    let status = cli.run(&["status"]).await?.expect(cli::OK)?;
+    let status = cli.run(&["status"]).await?.expect(cli_runner::OK)?;
     let report = status.stdout.matches("was recovered from node-1").count();
     ensure!(report == 3, "{}", status.stdout);
 
@@ -258,8 +261,8 @@ async fn recovers_from_losing_a_majority() -> Result<()> {
     cluster.finish().await
 }
 
-/// If most nodes are running again without their stores, `shard recover` prints what to do, and
-/// that advice works.
+/// If a majority of nodes restart without their stores, `shard recover` prints instructions, and
+/// following them recovers the cluster.
 #[tokio::test]
 async fn running_nodes_without_stores_do_not_form_a_quorum() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(1)).await?;
@@ -275,7 +278,7 @@ async fn running_nodes_without_stores_do_not_form_a_quorum() -> Result<()> {
         node.start()?;
     }
     let recover = ["shard", "recover", "all", "--accept-data-loss"];
-    let advice = "stop these nodes, and repeat the command with --lost node-2,node-3";
+    let advice = "stop these nodes and repeat the command with --lost node-2,node-3";
     poll_until(STEP_TIMEOUT, advice, async || {
         let output = cli.run(&recover).await?;
         let text = output.stdout + &output.stderr;
@@ -289,7 +292,7 @@ async fn running_nodes_without_stores_do_not_form_a_quorum() -> Result<()> {
     }
     let recover = [&recover[..], &["--lost", "node-2,node-3"]].concat();
     poll_until(STEP_TIMEOUT, "a recovery", async || {
-        Ok((cli.run(&recover).await?.code == cli::OK).then_some(()))
+        Ok((cli.run(&recover).await?.code == cli_runner::OK).then_some(()))
     })
     .await?;
     cluster.add_device(BOB, "phone").await?;

@@ -12,10 +12,10 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message as _;
+use roost_chaos_tests::fake_sms_inbox::SmsInbox;
 use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
-use roost_chaos_tests::sms_inbox::SmsInbox;
 use roost_chaos_tests::test_cluster::{Certificate, Setup, TestCluster, poll_until, with_timeout};
-use roost_chaos_tests::xmpp::{Account, HEADER, XmppClient};
+use roost_chaos_tests::xmpp_client::{Account, HEADER, XmppClient};
 use roost_client::{Accounts, Credentials, Options, Trust};
 use roost_proto::accounts::RequestPinRequest;
 use rustls::pki_types::pem::PemObject as _;
@@ -26,7 +26,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::process::{Child, Command};
 use tokio_rustls::TlsConnector;
 
-use crate::examples::project_root;
+use crate::doc_examples::project_root;
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const PUBLIC_URL: &str = "https://example.com/chat";
@@ -43,7 +43,8 @@ const PIN_REQUESTS: [([u8; 4], bool); 3] = [
 async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
     let deployment = Deployment::start("nginx.conf", Setup::nodes(1)).await?;
     let directory = deployment.cluster.directory().display();
-    // Without these, nginx creates its temporary directories where only root may write.
+    // Without these paths, nginx creates its temporary directories in a location that only root can
+    // write to.
     let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temp_paths = temp_paths.map(|kind| format!("{kind}_temp_path {directory}/{kind};"));
     let config = deployment.write_config(&[
@@ -74,7 +75,7 @@ async fn haproxy_forwards_tcp_and_reports_client_addresses() -> Result<()> {
         "port {}",
         deployment.cluster.local.node(1).http_address().port()
     );
-    // Only root may change the user.
+    // Remove the `user` and `group` directives, because switching users requires root.
     let config = deployment.write_config(&[
         ("port 7600", &health_port),
         ("user haproxy", ""),
@@ -90,10 +91,10 @@ async fn haproxy_forwards_tcp_and_reports_client_addresses() -> Result<()> {
     let features = exchange(stream, format!("{HEADER}</stream:stream>").as_bytes()).await?;
     ensure!(features.contains("<starttls"), "{features}");
     poll_until(STEP_TIMEOUT, "a message of the canary", async || {
-        let arrived = deployment
+        let canary_count = deployment
             .cluster
             .metric(1, "roost_canary_delay_seconds_count");
-        Ok(arrived.await?.filter(|count| *count > 0.0))
+        Ok(canary_count.await?.filter(|count| *count > 0.0))
     })
     .await?;
     deployment.cluster.finish().await
@@ -109,7 +110,7 @@ struct Deployment {
     grpc: SocketAddr,
     xmpp: SocketAddr,
     xmpps: SocketAddr,
-    _phones: SmsInbox,
+    _sms_inbox: SmsInbox,
 }
 
 impl Deployment {
@@ -123,9 +124,9 @@ impl Deployment {
         {
             settings += &format!("proxy.{}\n", setting.replace("10.0.0.10", "127.0.0.1"));
         }
-        let (mut phones, has_certificate) = (SmsInbox::start().await?, setup.tls);
+        let (mut sms_inbox, has_certificate) = (SmsInbox::start().await?, setup.tls);
         let setup = setup.shards(1).toml(settings);
-        let mut cluster = TestCluster::prepare(setup, |config| phones.configure(config))?;
+        let mut cluster = TestCluster::prepare(setup, |config| sms_inbox.configure(config))?;
         if !has_certificate {
             Certificate::generate(cluster.directory(), 90)?;
         }
@@ -142,7 +143,7 @@ impl Deployment {
             grpc,
             xmpp,
             xmpps,
-            _phones: phones,
+            _sms_inbox: sms_inbox,
         })
     }
 
@@ -369,7 +370,8 @@ async fn connect_from(source: [u8; 4], to: SocketAddr) -> Result<TcpStream> {
     Ok(socket.connect(to).await?)
 }
 
-/// Returns an address that forwards one connection to `to`, from the address `source`.
+/// Starts a relay that forwards one connection to `to` from the address `source`, and returns the
+/// relay's address.
 async fn relay(source: [u8; 4], to: SocketAddr) -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;

@@ -57,7 +57,8 @@ async fn offline_device_receives_push_notifications() -> Result<()> {
         urgent,
     };
     ensure!(
-        with_timeout(STEP_TIMEOUT, "a wake-up", sink.next_push()).await? == notification(false)
+        with_timeout(STEP_TIMEOUT, "a push notification", sink.next_push()).await?
+            == notification(false)
     );
     let second = send_to_bob(&ann, false).await?;
 

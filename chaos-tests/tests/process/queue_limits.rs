@@ -10,7 +10,7 @@ use roost_client::{Code, Incoming, SendResult};
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const QUEUE_ENTRIES_MAX: usize = 50;
-/// One sender's share of the queue: the first eighth, and half of the rest.
+/// Maximum number of entries from one sender: the first eighth of the queue, plus half of the rest.
 const SHARE: usize = 28;
 
 async fn send_pipelined(
@@ -34,9 +34,9 @@ fn seqs(responses: &[SendResult]) -> Vec<u64> {
     message_refs.map(|message_ref| message_ref.seq).collect()
 }
 
-/// If a sender exhausts its share of a queue in the middle of a pipeline, each further message gets
-/// its own permanent rejection, which a retry repeats. Other senders are unaffected. Once there is
-/// capacity, the same client's next messages are accepted in order.
+/// If a sender exhausts its share of a queue in the middle of a pipeline, each further message is
+/// permanently rejected, and a retry gets the same rejection. Other senders are unaffected. Once
+/// there is capacity, the same client's next messages are accepted in order.
 #[tokio::test]
 async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
     let toml = format!("[queue]\nentries_max = {QUEUE_ENTRIES_MAX}\n");
@@ -77,9 +77,9 @@ async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
         "{:?}",
         seqs(&responses)
     );
-    let retried = send_pipelined(&sender, 60..61).await?;
-    let code = retried[0].error.as_ref().map(|error| error.code);
-    ensure!(code == Some(Code::SenderQuota), "{retried:?}");
+    let retry_responses = send_pipelined(&sender, 60..61).await?;
+    let code = retry_responses[0].error.as_ref().map(|error| error.code);
+    ensure!(code == Some(Code::SenderQuota), "{retry_responses:?}");
     listener.receive(20, STEP_TIMEOUT).await?;
     record_drained(&cluster.history, &bob);
     cluster.finish().await
@@ -118,11 +118,14 @@ async fn abandoned_device_does_not_block_the_queue() -> Result<()> {
         (170..180).contains(&last),
         "entries 1 to {last} were skipped"
     );
-    let rest = tablet_listener
+    let remaining_deliveries = tablet_listener
         .receive(200 - last as usize, STEP_TIMEOUT)
         .await?;
     tablet_listener
-        .ack(rest[rest.len() - 1].cursor(), STEP_TIMEOUT)
+        .ack(
+            remaining_deliveries[remaining_deliveries.len() - 1].cursor(),
+            STEP_TIMEOUT,
+        )
         .await?;
     cluster.wait_queued(BOB, 0).await?;
     for device in [&phone, &tablet] {

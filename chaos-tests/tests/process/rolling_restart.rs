@@ -60,19 +60,19 @@ async fn rolling_restart_causes_only_a_reconnect() -> Result<()> {
             RecordingClient::listen(&cluster.history, cluster.client_options(device), None)?;
         receiving.push(receive(client, total.subscribe()));
     }
-    // One client per node, which must disconnect only when redirected.
-    let mut pinned = Vec::new();
+    // Connect one client to each node. It must disconnect only when redirected.
+    let mut pinned_clients = Vec::new();
     for k in 1..=3 {
         let user = format!("+1555002{k}");
         let device = cluster.add_device(&user, "phone").await?;
-        pinned.push(RecordingClient::listen(
+        pinned_clients.push(RecordingClient::listen(
             &cluster.history,
             cluster.client_options_via(k, &device),
             None,
         )?);
     }
     let restarts = async {
-        for (k, client) in (1..=3).zip(&pinned) {
+        for (k, client) in (1..=3).zip(&pinned_clients) {
             load.wait_accepted(MESSAGES_BETWEEN_RESTARTS).await?;
             restart(&mut cluster, k, client).await?;
         }
@@ -97,9 +97,9 @@ async fn rolling_restart_causes_only_a_reconnect() -> Result<()> {
 
 /// Stops a node with SIGTERM and restarts it. Its client must be redirected and immediately connect
 /// to another node.
-async fn restart(cluster: &mut TestCluster, k: u16, pinned: &RecordingClient) -> Result<()> {
-    pinned.client().ready().await?;
-    let mut events = pinned.client().events();
+async fn restart(cluster: &mut TestCluster, k: u16, client: &RecordingClient) -> Result<()> {
+    client.client().ready().await?;
+    let mut events = client.client().events();
     cluster.record_fault(format!("SIGTERM to node {k}"));
     let node = cluster.local.node_mut(k);
     let name = node.name().to_owned();
@@ -116,11 +116,11 @@ async fn restart(cluster: &mut TestCluster, k: u16, pinned: &RecordingClient) ->
             }
         }
     };
-    let (exited, reconnect) = tokio::join!(
+    let (exit_result, reconnect) = tokio::join!(
         node.terminate(GRACE_PERIOD),
         with_timeout(STEP_TIMEOUT, "a reconnect", reconnect)
     );
-    let status = exited?;
+    let status = exit_result?;
     ensure!(status.code() == Some(0), "node {k}: {status}");
     let (reason, new_node) = reconnect??;
     ensure!(
@@ -181,10 +181,10 @@ pub(crate) async fn receive(
     client: RecordingClient,
     mut total: watch::Receiver<Option<usize>>,
 ) -> Result<()> {
-    let mut seen = BTreeSet::new();
+    let mut seen_cursors = BTreeSet::new();
     loop {
-        let total_now = *total.borrow_and_update();
-        if total_now.is_some_and(|total| seen.len() >= total) {
+        let current_total = *total.borrow_and_update();
+        if current_total.is_some_and(|total| seen_cursors.len() >= total) {
             break;
         }
         tokio::select! {
@@ -193,14 +193,14 @@ pub(crate) async fn receive(
                 let Incoming::Delivery(delivery) = incoming else {
                     anyhow::bail!("expected a message, got {incoming:?}");
                 };
-                ensure!(seen.insert(delivery.cursor()), "received twice: {:?}", delivery.cursor());
-                if seen.len() % MESSAGES_PER_ACK == 0 {
+                ensure!(seen_cursors.insert(delivery.cursor()), "received twice: {:?}", delivery.cursor());
+                if seen_cursors.len() % MESSAGES_PER_ACK == 0 {
                     client.ack_no_wait(delivery.cursor());
                 }
             }
             changed = total.changed() => changed?,
         }
     }
-    let last = seen.last().context("no message arrived")?;
+    let last = seen_cursors.last().context("no message arrived")?;
     client.ack(*last, STEP_TIMEOUT).await
 }

@@ -6,7 +6,8 @@ use std::ops::Range;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::Cli;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::wire::accounts::TokenLoginRequest;
 use roost_client::wire::accounts::accounts_client::AccountsClient;
@@ -14,9 +15,9 @@ use roost_client::{AttachOptions, Client, Credentials, Incoming, SendOptions, Se
 use roost_proto::v1::{Code, Relation};
 use serde_json::{Value, json};
 
-use crate::app_backend::{Api, BOT_FILE, Backend, Bot, Call, Webhook};
-use crate::examples::project_root;
-use crate::relations::relating_to;
+use crate::doc_examples::project_root;
+use crate::mock_app_backend::{Api, BOT_FILE, Backend, Bot, Call, Webhook};
+use crate::xmpp_replies_and_edits::relating_to;
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const LOOPBACK_URL: &str = "http://127.0.0.1";
@@ -33,11 +34,11 @@ async fn run_account_command(cluster: &TestCluster, args: &str, code: i32) -> Re
 
 /// Sets a service account's webhook, and returns the webhook's secret.
 async fn set_webhook(cluster: &TestCluster, service: &str, url: &str) -> Result<String> {
-    run_account_command(cluster, &format!("webhook {service} {url}"), cli::OK).await
+    run_account_command(cluster, &format!("webhook {service} {url}"), cli_runner::OK).await
 }
 
 async fn api_client<'a>(cluster: &'a TestCluster, args: &str) -> Result<Api<'a>> {
-    let token = run_account_command(cluster, &format!("token {args}"), cli::OK).await?;
+    let token = run_account_command(cluster, &format!("token {args}"), cli_runner::OK).await?;
     Ok(Api(cluster, token))
 }
 
@@ -56,9 +57,9 @@ async fn log_in(
     let mut accounts = AccountsClient::connect(cluster.local.node(k).client_url()).await?;
     poll_until(STEP_TIMEOUT, "the login response", async || {
         Ok(match accounts.token_login(request.clone()).await {
-            Ok(added) => Some(Ok(Credentials {
-                device: added.get_ref().device,
-                user: added.into_inner().user,
+            Ok(response) => Some(Ok(Credentials {
+                device: response.get_ref().device,
+                user: response.into_inner().user,
                 device_name: request.device_name.clone(),
                 key: request.key.clone(),
             })),
@@ -83,8 +84,11 @@ async fn receive(client: &Client) -> Result<(String, roost_client::Cursor)> {
     loop {
         let incoming = with_timeout(STEP_TIMEOUT, "a message", client.entries().next()).await?;
         match incoming.context("the client has stopped")? {
-            Incoming::Delivery(it) => {
-                return Ok((String::from_utf8(it.envelope.body.to_vec())?, it.cursor()));
+            Incoming::Delivery(delivery) => {
+                return Ok((
+                    String::from_utf8(delivery.envelope.body.to_vec())?,
+                    delivery.cursor(),
+                ));
             }
             Incoming::Notice(_) => {}
             other => bail!("{other:?}"),
@@ -112,20 +116,20 @@ async fn send_numbers(client: &Client, to: &str, numbers: Range<usize>) -> Resul
 async fn finish(cluster: TestCluster, secrets: &[&str]) -> Result<()> {
     for node in cluster.local.nodes() {
         let log = cluster.log(node.number())?;
-        let leaked = secrets.iter().find(|secret| log.contains(**secret));
-        ensure!(leaked.is_none(), "{leaked:?} is in a log");
+        let leaked_secret = secrets.iter().find(|secret| log.contains(**secret));
+        ensure!(leaked_secret.is_none(), "{leaked_secret:?} is in a log");
     }
     cluster.finish().await
 }
 
-/// Only a fresh app token adds a device, and it adds only one, regardless of which node receives
-/// it.
+/// Only a fresh app token can add a device, and each token adds exactly one device, regardless of
+/// which node receives it.
 #[tokio::test]
 async fn app_token_adds_exactly_one_device() -> Result<()> {
     const ID: &str = "Ann@example.com";
     let directory = tempfile::tempdir()?;
     let keys = directory.path().join("keys.json");
-    let (backend, other) = (Backend::new(1), Backend::new(2));
+    let (backend, other_backend) = (Backend::new(1), Backend::new(2));
     backend.publish(&keys)?;
     let cluster =
         TestCluster::start(Setup::nodes(3).toml(format!("[app]\njwks = {keys:?}"))).await?;
@@ -135,15 +139,18 @@ async fn app_token_adds_exactly_one_device() -> Result<()> {
     let welcome = json!({"id": "1", "to": format!("user:{ID}"), "text": "Welcome"});
     shop.call(2, "POST messages", welcome, 200).await?;
 
-    for rejected in [
+    for invalid_token in [
         backend.token("EdDSA", ID, -1),
         backend.token("EdDSA", ID, 3_600),
         backend.token("none", ID, 600),
         backend.provider_token(ID, 601),
-        other.token("EdDSA", ID, 600),
+        other_backend.token("EdDSA", ID, 600),
     ] {
-        let code = log_in(&cluster, 1, &rejected, 1).await?.err();
-        ensure!(code == Some(Code::Unauthenticated), "{code:?}: {rejected}");
+        let code = log_in(&cluster, 1, &invalid_token, 1).await?.err();
+        ensure!(
+            code == Some(Code::Unauthenticated),
+            "{code:?}: {invalid_token}"
+        );
     }
     let token = backend.token("EdDSA", ID, 600);
     let ann = log_in(&cluster, 1, &token, 1)
@@ -151,31 +158,36 @@ async fn app_token_adds_exactly_one_device() -> Result<()> {
         .ok()
         .context("rejected")?;
     ensure!(ann.user == "user._ann_40example.com", "{}", ann.user);
-    ensure!(log_in(&cluster, 2, &token, 1).await?.map(|it| it.device) == Ok(ann.device));
+    ensure!(
+        log_in(&cluster, 2, &token, 1)
+            .await?
+            .map(|credentials| credentials.device)
+            == Ok(ann.device)
+    );
     ensure!(log_in(&cluster, 3, &token, 2).await?.err() == Some(Code::Forbidden));
     let client = listen(&cluster, &ann)?;
     ensure!(receive(&client).await?.0 == "Welcome");
 
     let named_as_service = log_in(&cluster, 3, &backend.token("EdDSA", "shop", 600), 1).await?;
-    ensure!(named_as_service.is_ok_and(|it| it.user == "user.shop"));
+    ensure!(named_as_service.is_ok_and(|credentials| credentials.user == "user.shop"));
 
     let long_id = "AAAAAAAAAAAAAAAAAAAAAIkzqFVrSaSaFHy782bbtaQ";
     let provider_token = backend.provider_token(long_id, 300);
     ensure!(log_in(&cluster, 1, &provider_token, 1).await?.is_ok());
     ensure!(log_in(&cluster, 2, &provider_token, 2).await?.err() == Some(Code::Forbidden));
-    run_account_command(&cluster, &format!("remove user:{long_id}"), cli::OK).await?;
+    run_account_command(&cluster, &format!("remove user:{long_id}"), cli_runner::OK).await?;
 
-    other.publish(&keys)?;
-    let with_new_key = log_in(&cluster, 2, &other.token("EdDSA", ID, 600), 2).await?;
-    ensure!(with_new_key.is_ok_and(|it| it.device == ann.device + 1));
+    other_backend.publish(&keys)?;
+    let with_new_key = log_in(&cluster, 2, &other_backend.token("EdDSA", ID, 600), 2).await?;
+    ensure!(with_new_key.is_ok_and(|credentials| credentials.device == ann.device + 1));
     let with_old_key = log_in(&cluster, 2, &backend.token("EdDSA", ID, 600), 3).await?;
     ensure!(with_old_key.err() == Some(Code::Unauthenticated));
 
     shop.call(3, &put, json!({"suspended": true}), 200).await?;
     let error = with_timeout(STEP_TIMEOUT, "the end of the session", client.ended()).await?;
     ensure!(error.to_string().contains("SUSPENDED"), "{error}");
-    let suspended = log_in(&cluster, 2, &other.token("EdDSA", ID, 600), 3).await?;
-    ensure!(suspended.err() == Some(Code::Suspended));
+    let suspended_login = log_in(&cluster, 2, &other_backend.token("EdDSA", ID, 600), 3).await?;
+    ensure!(suspended_login.err() == Some(Code::Suspended));
     let Api(_, service_token) = shop;
     finish(cluster, &[&token, &service_token, ID, &ann.user]).await
 }
@@ -195,12 +207,12 @@ async fn service_token_is_limited_to_its_scopes() -> Result<()> {
     sender.call(1, "PUT groups/team", team.clone(), 403).await?;
     manager.call(1, SEND, order.clone(), 403).await?;
     manager.call(1, GET_RECEIPT, Value::Null, 403).await?;
-    run_account_command(&cluster, "token bank", cli::OK).await?;
-    for wrong in [
+    run_account_command(&cluster, "token bank", cli_runner::OK).await?;
+    for wrong_token in [
         sender.1.replacen("shop", "bank", 1),
         cluster.local.admin_token()?,
     ] {
-        Api(&cluster, wrong)
+        Api(&cluster, wrong_token)
             .call(1, SEND, order.clone(), 401)
             .await?;
     }
@@ -227,21 +239,23 @@ async fn service_token_is_limited_to_its_scopes() -> Result<()> {
     ensure!(sender.call(3, GET_RECEIPT, Value::Null, 200).await?["status"] == "read");
 
     let replacement = api_client(&cluster, "shop --name next").await?;
-    run_account_command(&cluster, "revoke shop", cli::OK).await?;
+    run_account_command(&cluster, "revoke shop", cli_runner::OK).await?;
     for k in 1..=3 {
         sender.call(k, SEND, order.clone(), 401).await?;
     }
     ensure!(replacement.call(1, SEND, order, 200).await?["status"] == "read");
 
     ensure!(manager.call(3, "PUT groups/team", team, 200).await?["not_added"] == json!([]));
-    let unknown = json!({"add": ["user:42", "user:43"]});
-    let response = manager.call(1, "PUT groups/team", unknown, 200).await?;
+    let unknown_members = json!({"add": ["user:42", "user:43"]});
+    let response = manager
+        .call(1, "PUT groups/team", unknown_members, 200)
+        .await?;
     ensure!(response["not_added"] == json!(["user:43"]), "{response}");
     let announcement = json!({"id": "1", "to": "group:team", "text": "Hello, team"});
     replacement.call(1, SEND, announcement.clone(), 200).await?;
     ensure!(receive(&client).await?.0 == "Hello, team");
 
-    run_account_command(&cluster, "suspend shop", cli::OK).await?;
+    run_account_command(&cluster, "suspend shop", cli_runner::OK).await?;
     replacement.call(2, SEND, announcement, 403).await?;
     manager.call(2, "PUT users/43", json!({}), 403).await?;
     let tokens = [sender.1, manager.1, replacement.1];
@@ -258,15 +272,15 @@ impl WebhookLog {
     async fn next_call(&mut self, webhook: &Webhook) -> Result<Call> {
         let call = webhook.next().await?;
         let chat = call.messages[0]["chat"].as_str().context("no chat")?;
-        let seen = self.0.entry(chat.to_owned()).or_default();
-        let first = seen.iter().position(|it| *it == call.messages[0]);
-        for (index, message) in (first.unwrap_or(seen.len())..).zip(&call.messages) {
-            match seen.get(index) {
-                Some(before) => ensure!(
-                    before == message,
-                    "redelivered {message} differs from {before}"
+        let history = self.0.entry(chat.to_owned()).or_default();
+        let first = history.iter().position(|entry| *entry == call.messages[0]);
+        for (index, message) in (first.unwrap_or(history.len())..).zip(&call.messages) {
+            match history.get(index) {
+                Some(original) => ensure!(
+                    original == message,
+                    "redelivered {message} differs from {original}"
                 ),
-                None => seen.push(message.clone()),
+                None => history.push(message.clone()),
             }
         }
         Ok(call)
@@ -285,24 +299,24 @@ impl WebhookLog {
 /// A bot receives every message at least once and in order, redeliveries have the same ID, and each
 /// reply is sent once.
 ///
-/// The test proxies between the nodes and the example bot. It kills the calling node while it
-/// sends the replies, then the next node before it receives the response, and then the bot.
-/// Meanwhile, another bot on the same shard never responds.
+/// The test acts as a proxy between the nodes and the example bot. It first kills the calling node
+/// while that node is sending the replies, then the next calling node before it receives the
+/// response, and finally the bot. Meanwhile, another bot on the same shard never responds.
 #[tokio::test]
 async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()> {
     const BEFORE: usize = 80;
     const ALL: usize = 100;
     let mut cluster = TestCluster::start(Setup::nodes(3).toml(ALLOW_LOOPBACK)).await?;
-    let (webhook, silent) = (Webhook::bind().await?, Webhook::bind().await?);
+    let (webhook, silent_webhook) = (Webhook::bind().await?, Webhook::bind().await?);
     let mut names = (0..).map(|number| format!("dead-{number}"));
-    let dead = names.find(|name| cluster.shard_of(name) == cluster.shard_of("bot"));
-    let dead = dead.context("no name")?;
-    set_webhook(&cluster, &dead, &silent.url(LOOPBACK_URL)?).await?;
-    run_account_command(&cluster, "webhook bot --off", cli::OK).await?;
+    let dead_bot = names.find(|name| cluster.shard_of(name) == cluster.shard_of("bot"));
+    let dead_bot = dead_bot.context("no name")?;
+    set_webhook(&cluster, &dead_bot, &silent_webhook.url(LOOPBACK_URL)?).await?;
+    run_account_command(&cluster, "webhook bot --off", cli_runner::OK).await?;
     let mut users = Vec::new();
     for user in [ANN, BOB] {
         let client = listen(&cluster, &cluster.add_device(user, "phone").await?)?;
-        send_numbers(&client, &dead, 0..1).await?;
+        send_numbers(&client, &dead_bot, 0..1).await?;
         send_numbers(&client, "bot", 0..BEFORE).await?;
         users.push((user, client));
     }
@@ -328,9 +342,9 @@ async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()
         cluster.restart(leader).await?;
     }
     let call = log.next_call(&webhook).await?;
-    let forged = call.request.replace("\"bot\"", "\"bat\"");
+    let forged_request = call.request.replace("\"bot\"", "\"bat\"");
     ensure!(
-        bot.request(&forged).await.is_err(),
+        bot.request(&forged_request).await.is_err(),
         "the bot accepted a forged call"
     );
     bot.process.kill().await?;
@@ -346,7 +360,7 @@ async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()
 
     for (user, client) in &users {
         let messages = log.0[*user].iter();
-        let texts: Vec<_> = messages.map(|it| it["text"].clone()).collect();
+        let texts: Vec<_> = messages.map(|message| message["text"].clone()).collect();
         let numbers: Vec<_> = (0..ALL).map(|number| number.to_string()).collect();
         ensure!(texts == numbers, "{texts:?}");
         ensure!(cluster.queued_entries(user).await? == ALL as u64);
@@ -354,16 +368,18 @@ async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()
             ensure!(receive(client).await?.0 == format!("You said: {number}"));
         }
     }
-    ensure!(cluster.queued_entries(&dead).await? == 2 && silent.has_pending_connection()?);
+    ensure!(
+        cluster.queued_entries(&dead_bot).await? == 2 && silent_webhook.has_pending_connection()?
+    );
     finish(cluster, &[&secret, "You said"]).await
 }
 
-/// A bot that is too slow for 100 messages still makes progress, because the batch shrinks after a
-/// failed call. Senders then see their messages as read.
+/// A bot that is too slow for a batch of 100 messages still makes progress, because the batch
+/// shrinks after a failed call. Senders then see their messages as read.
 #[tokio::test]
 async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
-    run_account_command(&cluster, "webhook bot --off", cli::OK).await?;
+    run_account_command(&cluster, "webhook bot --off", cli_runner::OK).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let ann = Client::connect(cluster.client_options(&ann).watch())?;
     let last = send_numbers(&ann, "bot", 0..120).await?;
@@ -384,8 +400,8 @@ async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
     cluster.finish().await
 }
 
-/// The bot never responds to Ann's first call, and more than a regular session window of Ann's
-/// messages is queued ahead of Bob's.
+/// The bot never responds to the first call with Ann's messages. More of them are queued ahead of
+/// Bob's message than fit in a regular session window.
 #[tokio::test]
 async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
@@ -395,14 +411,14 @@ async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
     let bob = listen(&cluster, &cluster.add_device(BOB, "phone").await?)?;
     send_numbers(&ann, "bot", 0..4_000).await?;
     send_numbers(&bob, "bot", 0..1).await?;
-    let mut stuck = Vec::new();
+    let mut stuck_calls = Vec::new();
     let call = loop {
         let call = webhook.next().await?;
         if call.messages[0]["chat"] == BOB {
             break call;
         }
-        stuck.push(call);
-        ensure!(stuck.len() < 5, "only Ann's messages arrive");
+        stuck_calls.push(call);
+        ensure!(stuck_calls.len() < 5, "only Ann's messages arrive");
     };
     let reply = json!({"replies": [{"message": call.messages[0]["id"], "text": "Hello"}]});
     call.respond("200 OK", &reply.to_string()).await;
@@ -452,8 +468,8 @@ async fn edits_reactions_and_deletions_reference_the_original() -> Result<()> {
 }
 
 /// A user cannot stall a bot by making it send to a large group. The first reply to the group
-/// exhausts the rate limit for two minutes. The second is dropped, and the reply to another chat is
-/// sent.
+/// exhausts the rate limit for two minutes. The second reply is dropped, but a reply to another
+/// chat is still sent.
 #[tokio::test]
 async fn expensive_group_does_not_block_other_chats() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(1).toml(ALLOW_LOOPBACK), |config| config)?;
@@ -500,12 +516,12 @@ async fn expensive_group_does_not_block_other_chats() -> Result<()> {
 #[tokio::test]
 async fn webhook_cannot_reach_private_hosts() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
-    let (webhook, internal) = (Webhook::bind().await?, Webhook::bind().await?);
+    let (webhook, internal_webhook) = (Webhook::bind().await?, Webhook::bind().await?);
     for scheme_and_host in ["http://localhost", "https://127.0.0.2", "https://[::1]"] {
-        let args = format!("webhook bot {}", internal.url(scheme_and_host)?);
-        run_account_command(&cluster, &args, cli::REJECTED).await?;
+        let args = format!("webhook bot {}", internal_webhook.url(scheme_and_host)?);
+        run_account_command(&cluster, &args, cli_runner::REJECTED).await?;
     }
-    set_webhook(&cluster, "bot", &internal.url("https://localhost")?).await?;
+    set_webhook(&cluster, "bot", &internal_webhook.url("https://localhost")?).await?;
     let ann = listen(&cluster, &cluster.add_device(ANN, "phone").await?)?;
     send_numbers(&ann, "bot", 0..1).await?;
     let has_failed = async || Ok(cluster.log(1)?.find("needs https:// and a public address"));
@@ -514,11 +530,11 @@ async fn webhook_cannot_reach_private_hosts() -> Result<()> {
     set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
     let redirect = format!(
         "307 Moved\r\nlocation: {}",
-        internal.url("http://localhost")?
+        internal_webhook.url("http://localhost")?
     );
     webhook.next().await?.respond(&redirect, "").await;
     webhook.next().await?;
-    ensure!(!internal.has_pending_connection()?);
+    ensure!(!internal_webhook.has_pending_connection()?);
     cluster.finish().await
 }
 

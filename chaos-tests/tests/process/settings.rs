@@ -1,19 +1,19 @@
 //! Settings that can be reloaded at runtime, and settings that are immutable.
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::cli;
+use roost_chaos_tests::cli_runner;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::{Client, Code, SendOptions};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Reloads node 1 with these settings, and waits until its log contains `logged`.
-async fn reload(cluster: &mut TestCluster, toml: &str, logged: &str) -> Result<()> {
+/// Reloads node 1 with these settings, and waits until its log contains `expected_log`.
+async fn reload(cluster: &mut TestCluster, toml: &str, expected_log: &str) -> Result<()> {
     let node = cluster.local.node_mut(1);
     toml.clone_into(&mut node.overrides_mut().toml);
     node.reload()?;
-    poll_until(STEP_TIMEOUT, logged, async || {
-        Ok(cluster.log(1)?.contains(logged).then_some(()))
+    poll_until(STEP_TIMEOUT, expected_log, async || {
+        Ok(cluster.log(1)?.contains(expected_log).then_some(()))
     })
     .await
 }
@@ -31,7 +31,7 @@ async fn sighup_reloads_settings_atomically() -> Result<()> {
     let rejection = async |to| {
         let sent = async { ann.send(to, "x", SendOptions::default()).await?.await };
         anyhow::Ok(
-            with_timeout(STEP_TIMEOUT, "an answer", sent)
+            with_timeout(STEP_TIMEOUT, "a response", sent)
                 .await??
                 .error
                 .map(|error| error.code),
@@ -39,22 +39,22 @@ async fn sighup_reloads_settings_atomically() -> Result<()> {
     };
     ensure!(rejection(BOB).await?.is_none());
 
-    let full = "[queue]\nentries_max = 1\n";
+    let queue_limit = "[queue]\nentries_max = 1\n";
     reload(
         &mut cluster,
-        &format!("{full}[log]\nfilter = '=,='"),
+        &format!("{queue_limit}[log]\nfilter = '=,='"),
         "log.filter is not",
     )
     .await?;
     reload(
         &mut cluster,
-        &format!("{full}[cluster]\nshards = 4"),
+        &format!("{queue_limit}[cluster]\nshards = 4"),
         "cluster.shards is 4",
     )
     .await?;
     reload(
         &mut cluster,
-        &format!("{full}[cluster]\ntokens = 'secret'"),
+        &format!("{queue_limit}[cluster]\ntokens = 'secret'"),
         "a wrong type",
     )
     .await?;
@@ -70,21 +70,24 @@ async fn sighup_reloads_settings_atomically() -> Result<()> {
     let restart_warning = "only with a restart: raft.election_timeout_ms";
     reload(
         &mut cluster,
-        &format!("{full}[raft]\nelection_timeout_ms = 300"),
+        &format!("{queue_limit}[raft]\nelection_timeout_ms = 300"),
         restart_warning,
     )
     .await?;
     ensure!(rejection(BOB).await? == Some(Code::QueueFull));
     let warnings = cluster.admin()?.status().await?.warnings;
     ensure!(
-        warnings.iter().any(|it| it.contains(restart_warning)),
+        warnings
+            .iter()
+            .any(|warning| warning.contains(restart_warning)),
         "{warnings:?}"
     );
 
-    let slow = "[session]\nmessages_per_second = 1\n[log]\nfilter = 'info,openraft=off,h2=debug'";
-    reload(&mut cluster, slow, "no longer sets queue.entries_max").await?;
-    let slow = format!("{slow}\n[queue]\nentries_max = 10000");
-    reload(&mut cluster, &slow, "session.messages_per_second").await?;
+    let rate_limit =
+        "[session]\nmessages_per_second = 1\n[log]\nfilter = 'info,openraft=off,h2=debug'";
+    reload(&mut cluster, rate_limit, "no longer sets queue.entries_max").await?;
+    let rate_limit = format!("{rate_limit}\n[queue]\nentries_max = 10000");
+    reload(&mut cluster, &rate_limit, "session.messages_per_second").await?;
     poll_until(STEP_TIMEOUT, "the lower rate limit", async || {
         ensure!(rejection(BOB).await?.is_none());
         Ok(cluster
@@ -101,8 +104,9 @@ async fn sighup_reloads_settings_atomically() -> Result<()> {
     cluster.tear_down().await
 }
 
-/// An existing node or a new node with a different shard count or replication factor exits with an
-/// error, and the new node does not join. Without these settings, both run.
+/// A node, whether existing or new, exits with an error if its shard count or replication factor
+/// differs from the cluster's, and the new node does not join. Both nodes run once these settings
+/// are unset.
 #[tokio::test]
 async fn shard_count_and_replication_factor_are_immutable() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(2).shards(2), |config| {
@@ -135,7 +139,7 @@ async fn shard_count_and_replication_factor_are_immutable() -> Result<()> {
             with_timeout(STEP_TIMEOUT, "the node to exit", node.wait())
                 .await??
                 .code()
-                == Some(cli::USAGE)
+                == Some(cli_runner::USAGE)
         );
         ensure!(cluster.log(k)?.contains(error), "{}", cluster.log(k)?);
     }

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::Cli;
 use roost_chaos_tests::test_cluster::with_timeout;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
@@ -53,8 +54,8 @@ impl Dev {
         let args = [&["register"], args].concat();
         let (mut stdin, register) = self.cli.start_with_input(&args)?;
         let pin = self.pin_sent_to(phone).await?;
-        let wrong = if pin.starts_with('0') { "1" } else { "0" };
-        let input = format!("{wrong}{}\n{pin}\n", &pin[1..]);
+        let wrong_digit = if pin.starts_with('0') { "1" } else { "0" };
+        let input = format!("{wrong_digit}{}\n{pin}\n", &pin[1..]);
         stdin.write_all(input.as_bytes()).await?;
         register.finish(STEP_TIMEOUT).await
     }
@@ -86,7 +87,12 @@ impl Dev {
     /// Checks that the user's next message has this text.
     async fn receive(&self, user: &str, text: &str) -> Result<()> {
         let listen = ["listen", "--as", user, "--count", "1", "--json"];
-        let received = self.cli.run(&listen).await?.expect(cli::OK)?.json()?;
+        let received = self
+            .cli
+            .run(&listen)
+            .await?
+            .expect(cli_runner::OK)?
+            .json()?;
         ensure!(column(&received, "body") == [text], "{received:?}");
         Ok(())
     }
@@ -104,7 +110,7 @@ async fn two_users_sign_up_and_chat() -> Result<()> {
     dev.register(ANN, &["+49 (151) 0000-0001", "--device", "phone"])
         .await?;
     dev.register(BOB, &[BOB, "--device", "phone"]).await?;
-    dev.send(ANN, "+49 151 0000 0002", "Good morning", cli::OK)
+    dev.send(ANN, "+49 151 0000 0002", "Good morning", cli_runner::OK)
         .await?;
     dev.receive(BOB, "Good morning").await?;
     dev.stop().await
@@ -128,7 +134,7 @@ async fn user_manages_account_without_an_administrator() -> Result<()> {
     let avatar = avatar.to_string_lossy();
 
     let output = dev.cli.run(&["device", "link", "--as", ANN]).await?;
-    let link = output.expect(cli::OK)?.stdout;
+    let link = output.expect(cli_runner::OK)?.stdout;
     for args in [
         &["device", "link", link.trim(), "--device", "tablet"][..],
         &["device", "rename", "--as", &phone, "tablet", "desk"],
@@ -139,34 +145,35 @@ async fn user_manages_account_without_an_administrator() -> Result<()> {
         &["profile", "--as", ANN, "--name", "Ann", "--avatar", &avatar],
         &["block", "--as", BOB, ANN],
     ] {
-        dev.cli.run(args).await?.expect(cli::OK)?;
+        dev.cli.run(args).await?.expect(cli_runner::OK)?;
     }
 
-    dev.send(ANN, BOB, "unwanted", cli::OK).await?;
+    dev.send(ANN, BOB, "unwanted", cli_runner::OK).await?;
     let unblock = ["unblock", "--as", BOB, ANN];
-    dev.cli.run(&unblock).await?.expect(cli::OK)?;
-    dev.send(ANN, BOB, "wanted", cli::OK).await?;
+    dev.cli.run(&unblock).await?.expect(cli_runner::OK)?;
+    dev.send(ANN, BOB, "wanted", cli_runner::OK).await?;
     dev.receive(BOB, "wanted").await?;
 
     let change = [ANN_NEW_NUMBER, "--device", "phone", "--from", ANN];
     dev.register(ANN_NEW_NUMBER, &change).await?;
-    let blocked = dev.cli.run(&["block", "--as", ANN_NEW_NUMBER]).await?;
-    ensure!(blocked.expect(cli::OK)?.stdout == "news\n");
+    let block_list = dev.cli.run(&["block", "--as", ANN_NEW_NUMBER]).await?;
+    ensure!(block_list.expect(cli_runner::OK)?.stdout == "news\n");
     let contacts = ["contact", "list", "--as", ANN_NEW_NUMBER];
-    let contacts = dev.cli.run(&contacts).await?.expect(cli::OK)?.stdout;
+    let contacts = dev.cli.run(&contacts).await?.expect(cli_runner::OK)?.stdout;
     ensure!(contacts == format!("{BOB}\tBob\t-\t-\n"), "{contacts}");
     let profile = ["profile", "--as", BOB, ANN_NEW_NUMBER];
-    let profile = dev.cli.run(&profile).await?.expect(cli::OK)?.stdout;
+    let profile = dev.cli.run(&profile).await?.expect(cli_runner::OK)?.stdout;
     ensure!(
         profile == format!("Ann\t{AVATAR_BYTES} bytes of avatar\n"),
         "{profile}"
     );
-    dev.send(BOB, ANN, "hello", cli::REJECTED).await?;
-    dev.send(BOB, ANN_NEW_NUMBER, "hello", cli::OK).await?;
+    dev.send(BOB, ANN, "hello", cli_runner::REJECTED).await?;
+    dev.send(BOB, ANN_NEW_NUMBER, "hello", cli_runner::OK)
+        .await?;
 
     let leave = ["unregister", ANN_NEW_NUMBER];
-    dev.cli.run(&leave).await?.expect(cli::OK)?;
-    dev.send(BOB, ANN_NEW_NUMBER, "hello", cli::REJECTED)
+    dev.cli.run(&leave).await?.expect(cli_runner::OK)?;
+    dev.send(BOB, ANN_NEW_NUMBER, "hello", cli_runner::REJECTED)
         .await?;
     dev.stop().await
 }

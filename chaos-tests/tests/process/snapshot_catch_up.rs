@@ -9,20 +9,22 @@ use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeo
 use roost_client::Credentials;
 use tokio::sync::watch;
 
-use crate::file_search::random_bodies;
+use crate::data_dir_scanner::random_bodies;
 use crate::{ANN, STEP_TIMEOUT};
 
-/// Including the meta shard, each node leads three shards, so each leads at least one user shard.
+/// With the meta shard included, each node leads three shards, and thus at least one user shard.
 const SHARDS: u32 = 8;
 /// Time allowed to regain leadership. After a failed leader transfer, the next attempt waits a
 /// minute.
 const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(90);
 const OFFLINE_NODE: u16 = 3;
 const BODY_BYTES: usize = 4 << 10;
-/// One user's queue holds 192 MiB, which is most of its shard's state ...
+/// Number of messages in one user's backlog. They total 192 MiB, which is most of the shard's
+/// state.
 const BACKLOG_MESSAGES: usize = 6144;
 const BACKLOG_BODY_BYTES: usize = 32 << 10;
-/// ... and more than a node's memory limit in this test, including its baseline usage.
+/// Memory limit for a node in this test, including its baseline usage. It is smaller than the
+/// backlog.
 const MEMORY_KIB_MAX: u64 = 160 << 10;
 /// Log entries are purged after 30 s, and a snapshot may take 15 s, which is enough for the backlog
 /// at this rate. The queue limit lets one sender store the entire backlog, because a sender may
@@ -36,13 +38,12 @@ snapshot_bytes_per_second = 134217728
 bytes_max = 536870912
 ";
 
-/// A node that restarts after its peers have purged the entries it is missing catches up by
-/// snapshot under load, without any node holding the entire state in memory, and is then fully
-/// functional.
+/// A node that restarts after its peers have purged the log entries it needs catches up by snapshot
+/// under load, and is then fully functional. No node holds the entire state in memory.
 ///
-/// Each shard has one user. While the node is down, one of them receives more data than fits in a
-/// node's memory limit. After the catch-up, each other node is killed in turn, so that this node
-/// must vote and lead. Every user must receive every message.
+/// Each shard has one user. While the node is down, one user receives more data than fits in a
+/// node's memory limit. After the catch-up, each other node is killed in turn, so that the
+/// restarted node must vote and lead. Every user must receive every message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
     let setup = Setup::nodes(3).shards(SHARDS).exclusive().toml(SETTINGS);
@@ -108,17 +109,17 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
         async || Ok((count_led_shards(&cluster, OFFLINE_NODE, &users).await? > 0).then_some(())),
     )
     .await?;
-    let mut led = 0;
+    let mut led_shards = 0;
     let bodies = random_bodies(20, BODY_BYTES);
     for victim in (1..=3).filter(|k| *k != OFFLINE_NODE) {
         cluster.kill(victim).await?;
         sent += send_to_all(&sender, &users, &format!("without-{victim}"), &bodies).await?;
-        led += count_led_shards(&cluster, OFFLINE_NODE, &users).await?;
+        led_shards += count_led_shards(&cluster, OFFLINE_NODE, &users).await?;
         cluster.restart(victim).await?;
         wait_for_catch_up(&cluster).await?;
     }
     ensure!(
-        led > 0,
+        led_shards > 0,
         "node {OFFLINE_NODE} led no shard while another node was down"
     );
     let per_user = sent / users.len();
@@ -145,14 +146,14 @@ async fn check_snapshot_catch_up(cluster: &TestCluster) -> Result<()> {
         STEP_TIMEOUT,
         "all shards to install a snapshot",
         async || {
-            let installed = counter("roost_raft_installed_snapshots_total").await?;
-            Ok((installed >= f64::from(SHARDS)).then_some(installed))
+            let snapshot_count = counter("roost_raft_installed_snapshots_total").await?;
+            Ok((snapshot_count >= f64::from(SHARDS)).then_some(snapshot_count))
         },
     );
-    let installed = all_installed.await?;
+    let snapshot_count = all_installed.await?;
     let received_bytes = counter("roost_raft_received_snapshot_bytes_total").await?;
     println!(
-        "node {OFFLINE_NODE} installed {installed} snapshots, {received_bytes} bytes in total"
+        "node {OFFLINE_NODE} installed {snapshot_count} snapshots, {received_bytes} bytes in total"
     );
     ensure!(
         received_bytes >= (BACKLOG_MESSAGES * BACKLOG_BODY_BYTES) as f64,
@@ -190,11 +191,11 @@ async fn count_led_shards(
     node: u16,
     users: &[Credentials],
 ) -> Result<usize> {
-    let mut led = 0;
+    let mut led_shards = 0;
     for user in users {
-        led += usize::from(cluster.leader_of(&user.user).await? == node);
+        led_shards += usize::from(cluster.leader_of(&user.user).await? == node);
     }
-    Ok(led)
+    Ok(led_shards)
 }
 
 /// Sends the same messages to each user, and returns the total number sent.

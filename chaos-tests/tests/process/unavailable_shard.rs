@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
-use roost_chaos_tests::nemesis::clock::{self, ClockSkew};
+use roost_chaos_tests::nemesis::clock_skew;
+use roost_chaos_tests::nemesis::clock_skew::ClockSkew;
 use roost_chaos_tests::recording_client::RecordingClient;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::{Client, SendOptions};
@@ -26,30 +27,31 @@ const ONE_MINUTE: ClockSkew = ClockSkew {
 /// A shard without a quorum never delays a session's messages to other shards.
 ///
 /// Killing two of five nodes leaves some shards with one of three replicas. One client keeps full
-/// pipelines to eight users of such a shard, and also sends to a user of each available shard. The
-/// latter messages are accepted immediately, and the former as soon as a node is back.
+/// pipelines to eight users on one of those shards, and also sends to one user on each available
+/// shard. Messages to available shards are accepted immediately, and the blocked messages are
+/// accepted as soon as a node is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(5).shards(SHARDS).exclusive()).await?;
-    let holders = cluster.replica_nodes().await?;
-    let (dead, unavailable) = choose_victims(&holders, cluster.shard_of(ANN))
+    let replica_nodes = cluster.replica_nodes().await?;
+    let (dead_nodes, unavailable_shard) = choose_victims(&replica_nodes, cluster.shard_of(ANN))
         .context("found no suitable pair of nodes to kill")?;
-    let has_quorum = |shard: &u32| holders[shard].difference(&dead).count() > 1;
+    let has_quorum = |shard: &u32| replica_nodes[shard].difference(&dead_nodes).count() > 1;
 
     let ann = cluster.add_device(ANN, "phone").await?;
     let mut unavailable_users = Vec::new();
-    for user in users_in_shard(&cluster, unavailable).take(UNAVAILABLE_USERS) {
+    for user in users_in_shard(&cluster, unavailable_shard).take(UNAVAILABLE_USERS) {
         unavailable_users.push(cluster.add_device(&user, "phone").await?.user);
     }
     let mut users = Vec::new();
-    for shard in holders.keys().filter(|shard| has_quorum(shard)) {
+    for shard in replica_nodes.keys().filter(|shard| has_quorum(shard)) {
         let user = users_in_shard(&cluster, *shard)
             .next()
             .context("found no user ID for one of the shards")?;
         users.push(cluster.add_device(&user, "phone").await?.user);
     }
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options_via(1, &ann))?;
-    for k in &dead {
+    for k in &dead_nodes {
         cluster.kill(*k).await?;
     }
 
@@ -60,23 +62,23 @@ async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
     let bodies = vec![b"hello".to_vec(); 50];
     for round in 0..5 {
         let prefix = format!("round-{round}");
-        let others = users
+        let other_sends = users
             .iter()
             .map(|to| sender.send_all(to, &prefix, &bodies, STEP_TIMEOUT));
         tokio::select! {
             responses = &mut pipelines => bail!("a shard without a quorum responded with {responses:?}"),
-            sent = with_timeout(Duration::from_secs(20), &prefix, try_join_all(others)) => drop(sent??),
+            sent = with_timeout(Duration::from_secs(20), &prefix, try_join_all(other_sends)) => drop(sent??),
         }
     }
-    let restarted = dead.first().context("no node was killed")?;
-    cluster.restart(*restarted).await?;
-    let accepted = with_timeout(STEP_TIMEOUT, "the blocked messages", pipelines).await??;
-    ensure!(accepted.iter().sum::<usize>() == UNAVAILABLE_USERS * PIPELINE);
+    let restarted_node = dead_nodes.first().context("no node was killed")?;
+    cluster.restart(*restarted_node).await?;
+    let accepted_counts = with_timeout(STEP_TIMEOUT, "the blocked messages", pipelines).await??;
+    ensure!(accepted_counts.iter().sum::<usize>() == UNAVAILABLE_USERS * PIPELINE);
     cluster.finish().await
 }
 
-/// With half of the nodes down, a shard with a quorum serves, even after its nodes have restarted
-/// with clocks a minute ahead.
+/// With half of the nodes down, a shard that has a quorum keeps serving, even after its nodes have
+/// restarted with their clocks a minute ahead.
 ///
 /// Regression test: in four-node clusters, a shard queried a majority of all nodes for the time.
 #[tokio::test]
@@ -84,31 +86,34 @@ async fn shard_with_quorum_serves_without_a_cluster_majority() -> Result<()> {
     let mut cluster =
         TestCluster::prepare(Setup::nodes(4).shards(SHARDS).exclusive(), |config| config)?;
     for k in 1..=4 {
-        clock::prepare(&mut cluster, k)?;
+        clock_skew::prepare(&mut cluster, k)?;
     }
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
     let ann = cluster.add_device(ANN, "phone").await?;
-    let holders = cluster.replica_nodes().await?;
-    let alive: BTreeSet<u16> = holders[&cluster.shard_of(ANN)]
+    let replica_nodes = cluster.replica_nodes().await?;
+    let live_nodes: BTreeSet<u16> = replica_nodes[&cluster.shard_of(ANN)]
         .iter()
         .copied()
         .take(2)
         .collect();
     let mut users = Vec::new();
-    for (shard, _) in holders.iter().filter(|(_, nodes)| alive.is_subset(nodes)) {
+    for (shard, _) in replica_nodes
+        .iter()
+        .filter(|(_, nodes)| live_nodes.is_subset(nodes))
+    {
         let user = users_in_shard(&cluster, *shard)
             .next()
             .context("found no user ID for one of the shards")?;
         users.push(cluster.add_device(&user, "phone").await?.user);
     }
-    cluster.record_fault(format!("kill -9 of all; nodes {alive:?} start again"));
+    cluster.record_fault(format!("kill -9 of all; nodes {live_nodes:?} start again"));
     cluster.local.kill_all().await?;
-    for k in &alive {
+    for k in &live_nodes {
         ONE_MINUTE.apply(&cluster, *k)?;
         cluster.local.node_mut(*k).start()?;
     }
-    let first = *alive.first().context("no node is running")?;
+    let first = *live_nodes.first().context("no node is running")?;
     let sender =
         RecordingClient::connect(&cluster.history, cluster.client_options_via(first, &ann))?;
     for to in &users {
@@ -138,16 +143,18 @@ fn users_in_shard(cluster: &TestCluster, shard: u32) -> impl Iterator<Item = Str
     names.filter(move |user| user != ANN && cluster.shard_of(user) == shard)
 }
 
-/// Returns two nodes, excluding the first, whose failure costs a shard its quorum, and that shard.
-/// The shard `spared` keeps its quorum.
+/// Picks two nodes, other than node 1, whose failure leaves a shard without a quorum. Returns the
+/// nodes and that shard. `spared_shard` keeps its quorum.
 fn choose_victims(
-    holders: &BTreeMap<u32, BTreeSet<u16>>,
-    spared: u32,
+    replica_nodes: &BTreeMap<u32, BTreeSet<u16>>,
+    spared_shard: u32,
 ) -> Option<(BTreeSet<u16>, u32)> {
     let pairs = (2..=5).flat_map(|a| (a + 1..=5).map(move |b| BTreeSet::from([a, b])));
-    let mut pairs = pairs.filter(|pair| !pair.is_subset(&holders[&spared]));
+    let mut pairs = pairs.filter(|pair| !pair.is_subset(&replica_nodes[&spared_shard]));
     pairs.find_map(|pair| {
-        let (unavailable, _) = holders.iter().find(|(_, nodes)| pair.is_subset(nodes))?;
-        Some((pair, *unavailable))
+        let (unavailable_shard, _) = replica_nodes
+            .iter()
+            .find(|(_, nodes)| pair.is_subset(nodes))?;
+        Some((pair, *unavailable_shard))
     })
 }

@@ -1,8 +1,10 @@
 //! Feature level upgrades while a node is down.
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::nemesis::clock::{self, ClockSkew};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::Cli;
+use roost_chaos_tests::nemesis::clock_skew;
+use roost_chaos_tests::nemesis::clock_skew::ClockSkew;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until};
 
 use crate::STEP_TIMEOUT;
@@ -20,7 +22,7 @@ async fn feature_level_is_not_raised_while_a_node_is_down() -> Result<()> {
     let level = cluster.admin()?.status().await?.active_level;
     cluster.local.kill_all().await?;
     for k in 1..=3 {
-        clock::prepare(&mut cluster, k)?;
+        clock_skew::prepare(&mut cluster, k)?;
         let env = &mut cluster.local.node_mut(k).overrides_mut().env;
         env.insert("ROOST_FAILPOINT_NEXT_LEVEL".into(), "1".into());
     }
@@ -38,17 +40,17 @@ async fn feature_level_is_not_raised_while_a_node_is_down() -> Result<()> {
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     let cli = cli.with_admin_server(cluster.local.node(1).admin_url());
     let finish = async || {
-        let rejected = poll_until(STEP_TIMEOUT, "a leader of meta", async || {
+        let rejection = poll_until(STEP_TIMEOUT, "a leader of meta", async || {
             let output = cli.run(&["upgrade", "finish"]).await?;
-            Ok([cli::OK, cli::REJECTED]
+            Ok([cli_runner::OK, cli_runner::REJECTED]
                 .contains(&output.code)
                 .then_some(output))
         });
-        let rejected = rejected.await?.expect(cli::REJECTED)?;
+        let rejection = rejection.await?.expect(cli_runner::REJECTED)?;
         ensure!(
-            rejected.stderr.contains("start node-3"),
+            rejection.stderr.contains("start node-3"),
             "{}",
-            rejected.stderr
+            rejection.stderr
         );
         Ok(())
     };

@@ -8,9 +8,10 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use prost::Message as _;
-use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::cli_runner::Cli;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_chaos_tests::xmpp::Account;
+use roost_chaos_tests::xmpp_client::Account;
 use roost_client::wire::accounts::Profile;
 use roost_client::{
     AccountClient, Accounts, AttachOptions, Client, Credentials, Incoming, Kind, SendOptions,
@@ -20,7 +21,7 @@ use roost_local::SmsSink;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::examples::{javascript_modules, project_root, run};
+use crate::doc_examples::{javascript_modules, project_root, run};
 use crate::media::PHOTOS;
 use crate::{CAROL, STEP_TIMEOUT};
 
@@ -35,8 +36,8 @@ async fn create_group(
     carol: &Credentials,
     account: &AccountClient,
 ) -> Result<()> {
-    let others = vec![ANN.to_owned(), BOB.to_owned()];
-    let group = account.create_group("Sunday", others).await?;
+    let other_members = vec![ANN.to_owned(), BOB.to_owned()];
+    let group = account.create_group("Sunday", other_members).await?;
     let client = Client::connect(cluster.client_options(carol))?;
     let photo = photo();
     let file = account.upload(&photo, &group.group, |_, _| ()).await?;
@@ -173,16 +174,16 @@ async fn web_app_works_in_webkit() -> Result<()> {
     run_script("engines.mjs", &web_app_dir()?, Path::new("webkit")).await
 }
 
-/// The bot and the page in `docs/WEB.md` run as printed. They reply to each other, alongside their
-/// users' chats.
+/// The example bot and page in `docs/WEB_OFFSET.md` run unmodified. They reply to each other,
+/// alongside their users' chats.
 #[tokio::test]
 async fn web_examples_run() -> Result<()> {
-    let served = tempfile::tempdir()?;
+    let static_dir = tempfile::tempdir()?;
     for file in fs::read_dir(web_app_dir()?)? {
         let file = file?;
-        fs::copy(file.path(), served.path().join(file.file_name()))?;
+        fs::copy(file.path(), static_dir.path().join(file.file_name()))?;
     }
-    run_script("examples.mjs", served.path(), served.path()).await
+    run_script("examples.mjs", static_dir.path(), static_dir.path()).await
 }
 
 /// A message that arrives while the web app is closed is stored, acknowledged and shown. The
@@ -194,8 +195,8 @@ async fn closed_web_app_shows_notifications() -> Result<()> {
 }
 
 /// The example site in `docs/examples` runs on another origin, and its users chat in
-/// `<roost-chat>`. A message is queued until the first login, a reload adds no device, and a
-/// browser's next user sees none of the previous user's data.
+/// `<roost-chat>`. A message is queued until the first login, a reload adds no device, and the next
+/// user of the same browser sees none of the previous user's data.
 #[tokio::test]
 async fn embedded_chat_works_on_another_origin() -> Result<()> {
     let (modules, files) = (javascript_modules().await?, web_app_dir()?);
@@ -215,7 +216,7 @@ async fn embedded_chat_works_on_another_origin() -> Result<()> {
     let mut browser = Command::new("node");
     browser
         .env("ROOST_MODULES", modules)
-        .env("TOKEN", token.expect(cli::OK)?.stdout.trim())
+        .env("TOKEN", token.expect(cli_runner::OK)?.stdout.trim())
         .args([
             "web/tests/site.mjs",
             &cluster.local.node(1).web_url(),
@@ -234,32 +235,32 @@ async fn embedded_chat_works_on_another_origin() -> Result<()> {
 /// Builds a page with Converse.js, a third-party XMPP client.
 async fn build_converse_page(directory: &Path) -> Result<()> {
     let source = Path::new(CONVERSE);
-    let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("converse");
-    fs::create_dir_all(&home)?;
-    let lock = File::create(home.with_extension("lock"))?;
+    let install_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("converse");
+    fs::create_dir_all(&install_dir)?;
+    let lock = File::create(install_dir.with_extension("lock"))?;
     lock.lock()?;
     let is_installed = || -> std::io::Result<bool> {
-        let installed = fs::read(home.join("node_modules").join(LOCKFILE));
-        Ok(installed.ok() == Some(fs::read(source.join(LOCKFILE))?))
+        let installed_lockfile = fs::read(install_dir.join("node_modules").join(LOCKFILE));
+        Ok(installed_lockfile.ok() == Some(fs::read(source.join(LOCKFILE))?))
     };
     if !is_installed()? {
         for file in ["package.json", LOCKFILE] {
-            fs::copy(source.join(file), home.join(file))?;
+            fs::copy(source.join(file), install_dir.join(file))?;
         }
         run(Command::new("npm")
             .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
             .arg("--prefix")
-            .arg(&home))
+            .arg(&install_dir))
         .await?;
         fs::copy(
             source.join(LOCKFILE),
-            home.join("node_modules").join(LOCKFILE),
+            install_dir.join("node_modules").join(LOCKFILE),
         )?;
     }
     for file in ["index.html", "chat.js"] {
         fs::copy(source.join(file), directory.join(file))?;
     }
-    let dist = home.join("node_modules/converse.js/dist");
+    let dist = install_dir.join("node_modules/converse.js/dist");
     std::os::unix::fs::symlink(dist, directory.join("converse"))?;
     Ok(())
 }
@@ -369,9 +370,9 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
         "{envelope:?}"
     );
     ensure!(texts == 1, "{texts} texts");
-    let saving = account.download(ANN, &file, cluster.directory(), |_, _| ());
-    let saved = with_timeout(STEP_TIMEOUT, "a download", saving).await??;
-    let is_identical = std::fs::read(saved)? == std::fs::read(photo())?;
+    let download = account.download(ANN, &file, cluster.directory(), |_, _| ());
+    let saved_path = with_timeout(STEP_TIMEOUT, "a download", download).await??;
+    let is_identical = std::fs::read(saved_path)? == std::fs::read(photo())?;
     ensure!(is_identical, "the photo has changed");
     cluster.finish().await
 }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::recording_client::RecordingClient;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_chaos_tests::xmpp::{Account, HEADER, XmppClient, attribute};
+use roost_chaos_tests::xmpp_client::{Account, HEADER, XmppClient, attribute};
 use roost_client::{
     Accounts, AttachOptions, Client, Credentials, Incoming, Subscription, Trust, message_text,
 };
@@ -16,7 +16,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::examples::Python;
+use crate::doc_examples::Python;
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Adds a device with a password, for an XMPP client.
@@ -163,8 +163,8 @@ async fn go_sendxmpp_sends_over_starttls_and_direct_tls() -> Result<()> {
         let mut text = client.stdin.take().context("stdin is not piped")?;
         text.write_all(option.as_bytes()).await?;
         drop(text);
-        let sent = with_timeout(STEP_TIMEOUT, "the end of the client", client.wait()).await??;
-        ensure!(sent.success(), "{option}: {sent}");
+        let status = with_timeout(STEP_TIMEOUT, "the end of the client", client.wait()).await??;
+        ensure!(status.success(), "{option}: {status}");
         let received = with_timeout(STEP_TIMEOUT, "the message", entries.next()).await?;
         let Some(Incoming::Delivery(delivery)) = received else {
             bail!("{received:?}");
@@ -210,8 +210,8 @@ async fn contacts_see_presence_typing_and_names() -> Result<()> {
     cluster.finish().await
 }
 
-/// A client can receive an `<iq>` as soon as the server has echoed its presence, on whichever node
-/// it connects.
+/// A client can receive an `<iq>` as soon as the server has echoed its presence, regardless of
+/// which node it connects to.
 #[tokio::test]
 async fn iq_reaches_a_client_that_has_just_come_online() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
@@ -292,8 +292,8 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
     cluster.finish().await
 }
 
-/// A message in flight to an XMPP client is not lost when the client's node dies, as it is with
-/// common XMPP servers. The client receives all missing messages from another node.
+/// Unlike with common XMPP servers, a message in flight to an XMPP client is not lost when the
+/// client's node dies. The client receives all missing messages from another node.
 #[tokio::test]
 async fn killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
     const MESSAGES: usize = 1000;
@@ -340,8 +340,8 @@ async fn killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
     }
     second.kill().await?;
     let sent = (1..=MESSAGES).map(|number| format!("m-{number}"));
-    let missing: Vec<String> = sent.filter(|id| !ids.contains(id)).collect();
-    ensure!(missing.is_empty(), "{missing:?} did not arrive");
+    let missing_ids: Vec<String> = sent.filter(|id| !ids.contains(id)).collect();
+    ensure!(missing_ids.is_empty(), "{missing_ids:?} did not arrive");
     cluster.finish().await
 }
 
@@ -370,12 +370,12 @@ async fn hostile_streams_get_the_specified_error() -> Result<()> {
     let ann = cluster.add_device(ANN, "phone").await?;
     let client = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     client.client().ready().await?;
-    let wrong = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' \
+    let bad_login = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' \
          mechanism='PLAIN'>AGFubgBub3QgdGhlIHBhc3N3b3Jk</auth>";
-    let laughs =
+    let billion_laughs =
         "<!DOCTYPE lolz [<!ENTITY a 'lol'><!ENTITY b '&a;&a;&a;&a;'>]><stream>&b;</stream>";
     let cases = [
-        (laughs.to_owned(), "not-well-formed"),
+        (billion_laughs.to_owned(), "not-well-formed"),
         (format!("{HEADER}<a>&b;</a>"), "restricted-xml"),
         (HEADER.replace("localhost", "elsewhere"), "host-unknown"),
         (format!("{HEADER}</closed>"), "not-well-formed"),
@@ -389,7 +389,7 @@ async fn hostile_streams_get_the_specified_error() -> Result<()> {
             "not-authorized",
         ),
         (
-            format!("{HEADER}{}", wrong.repeat(3)),
+            format!("{HEADER}{}", bad_login.repeat(3)),
             "too many failed logins",
         ),
     ];
@@ -410,19 +410,20 @@ async fn hostile_streams_get_the_specified_error() -> Result<()> {
 async fn discards_plaintext_sent_before_starttls() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let tls = "<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>";
-    let injected = raw_exchange(&cluster, &format!("{HEADER}{tls}{HEADER}")).await?;
+    let injection_response = raw_exchange(&cluster, &format!("{HEADER}{tls}{HEADER}")).await?;
     ensure!(
-        injected.ends_with("<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>"),
-        "{injected}"
+        injection_response.ends_with("<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>"),
+        "{injection_response}"
     );
-    let plain = raw_exchange(
+    let plaintext_response = raw_exchange(
         &cluster,
         &format!("{HEADER}<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl'/>"),
     )
     .await?;
     ensure!(
-        plain.contains("this server needs STARTTLS") && !plain.contains("PLAIN"),
-        "{plain}"
+        plaintext_response.contains("this server needs STARTTLS")
+            && !plaintext_response.contains("PLAIN"),
+        "{plaintext_response}"
     );
     cluster.finish().await
 }

@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::recording_client::RecordingClient;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
-use roost_chaos_tests::xmpp::{Account, XmppClient};
+use roost_chaos_tests::xmpp_client::{Account, XmppClient};
 use roost_client::{Accounts, AttachOptions, Client, Incoming};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};

@@ -1,4 +1,5 @@
-//! A failed sync is fatal for a node. A hung sync only costs the node its leaderships.
+//! A failed sync is fatal for a node. A hung sync only makes the node step down as leader of its
+//! shards.
 
 use std::process::Command;
 
@@ -8,9 +9,9 @@ use roost_chaos_tests::recording_client::{PendingSend, RecordingClient, record_d
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::Credentials;
 
-use crate::sync_faults::{SyncFault, failing_sync_wrapper};
+use crate::sync_fault_injector::{SyncFault, failing_sync_wrapper};
 use crate::system_commands::run;
-use crate::tmpfs::failure_marker;
+use crate::tmpfs_fixture::failure_marker;
 use crate::{ANN, BOB, EXIT_INTERNAL, STEP_TIMEOUT};
 
 const MESSAGES: usize = 200;
@@ -19,7 +20,7 @@ struct Fixture {
     cluster: TestCluster,
     sender: RecordingClient,
     bob: Credentials,
-    sent: usize,
+    sent_count: usize,
 }
 
 impl Fixture {
@@ -31,7 +32,7 @@ impl Fixture {
             sender: RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?,
             cluster,
             bob,
-            sent: 0,
+            sent_count: 0,
         };
         fixture.send(MESSAGES).await?;
         Ok(fixture)
@@ -49,8 +50,11 @@ impl Fixture {
     async fn start_sends(&mut self, count: usize) -> Result<Vec<PendingSend>> {
         let mut pending = Vec::with_capacity(count);
         for _ in 0..count {
-            self.sent += 1;
-            let (id, body) = (format!("m-{}", self.sent), format!("message {}", self.sent));
+            self.sent_count += 1;
+            let (id, body) = (
+                format!("m-{}", self.sent_count),
+                format!("message {}", self.sent_count),
+            );
             pending.push(self.sender.send(BOB, &id, body, None).await?);
         }
         Ok(pending)
@@ -71,9 +75,9 @@ impl Fixture {
             self.cluster.client_options(&self.bob),
             None,
         )?;
-        let deliveries = listener.receive(self.sent, STEP_TIMEOUT).await?;
+        let deliveries = listener.receive(self.sent_count, STEP_TIMEOUT).await?;
         listener
-            .ack(deliveries[self.sent - 1].cursor(), STEP_TIMEOUT)
+            .ack(deliveries[self.sent_count - 1].cursor(), STEP_TIMEOUT)
             .await?;
         record_drained(&self.cluster.history, &self.bob);
         self.cluster.finish().await
@@ -95,8 +99,8 @@ async fn expect_fatal_exit(cluster: &mut TestCluster, k: u16, reason: &str) -> R
     Ok(())
 }
 
-/// Starts the node with failing syncs, which must fail and keep the failure marker. Then starts it
-/// with working syncs.
+/// Starts the node with failing syncs, and checks that it exits and keeps the failure marker. Then
+/// starts it with working syncs.
 async fn restart_with_failing_then_working_syncs(cluster: &mut TestCluster, k: u16) -> Result<()> {
     let trace = cluster.directory().join("rejected.strace");
     let node = cluster.local.node_mut(k);
@@ -104,9 +108,9 @@ async fn restart_with_failing_then_working_syncs(cluster: &mut TestCluster, k: u
     node.overrides_mut().prefix = failing_sync_wrapper(&trace);
     node.start()?;
     let status = with_timeout(STEP_TIMEOUT, "the rejection", node.wait()).await??;
-    let injected = std::fs::read_to_string(&trace)?.contains("(INJECTED)");
+    let is_injected = std::fs::read_to_string(&trace)?.contains("(INJECTED)");
     let log = cluster.log(k)?;
-    ensure!(injected, "no sync failed");
+    ensure!(is_injected, "no sync failed");
     ensure!(!status.success(), "the node started despite failing syncs");
     ensure!(log.contains("still fails its test"), "{log}");
     ensure!(marker.exists(), "the failure marker was removed");
@@ -116,8 +120,8 @@ async fn restart_with_failing_then_working_syncs(cluster: &mut TestCluster, k: u
     Ok(())
 }
 
-/// After a failed sync, a node responds to no request, exits, and does not start until its disk
-/// works again. The other nodes keep serving, and no accepted message is lost.
+/// After a failed sync, a node stops responding to requests, exits, and does not start until its
+/// disk works again. The other nodes keep serving, and no accepted message is lost.
 #[tokio::test]
 async fn failed_sync_stops_the_node_until_the_disk_recovers() -> Result<()> {
     let mut fixture = Fixture::start(3).await?;
@@ -133,16 +137,16 @@ async fn failed_sync_stops_the_node_until_the_disk_recovers() -> Result<()> {
     fixture.send(MESSAGES).await?;
     restart_with_failing_then_working_syncs(&mut fixture.cluster, leader).await?;
     // With another node killed, this node is needed for a quorum.
-    let other = leader % 3 + 1;
-    fixture.cluster.kill(other).await?;
+    let other_node = leader % 3 + 1;
+    fixture.cluster.kill(other_node).await?;
     fixture.send(MESSAGES).await?;
-    fixture.cluster.restart(other).await?;
+    fixture.cluster.restart(other_node).await?;
     fixture.verify_and_finish().await
 }
 
 /// Data written before a failed sync is never acknowledged, even if a later sync would succeed. A
-/// single node must respond to none of the messages before it exits, and accept them after the
-/// repair.
+/// single node must not respond to any of the messages before it exits, and must accept them after
+/// the repair.
 #[tokio::test]
 async fn nothing_is_acknowledged_after_a_failed_sync() -> Result<()> {
     let mut fixture = Fixture::start(1).await?;
@@ -215,9 +219,9 @@ async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// A node whose disk hangs stops leading while the others keep serving, and rejoins when the sync
-/// returns. Its HTTP port keeps responding, so its metrics must count the stall. Killing another
-/// node afterwards proves that it has caught up.
+/// A node whose disk hangs steps down as leader while the other nodes keep serving, and rejoins
+/// when the sync returns. Its HTTP port keeps responding, so its metrics must count the stall.
+/// Killing another node afterwards proves that the first node has caught up.
 #[tokio::test]
 async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
     const STALLS: &str = "roost_storage_sync_stalls_total";
@@ -235,9 +239,9 @@ async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
         Ok((cluster.metric(leader, STALLS).await? > before).then_some(()))
     })
     .await?;
-    let next = fixture.cluster.leader_of(BOB).await?;
+    let new_leader = fixture.cluster.leader_of(BOB).await?;
     ensure!(
-        next != leader,
+        new_leader != leader,
         "node {leader} still leads although its disk hangs"
     );
     ensure!(
@@ -247,16 +251,16 @@ async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
     fault.heal();
     fixture.cluster.record_fault("syncs resume");
     fixture.cluster.local.node_mut(leader).wait_ready().await?;
-    let other = (1..=3)
-        .find(|k| *k != leader && *k != next)
+    let other_node = (1..=3)
+        .find(|k| *k != leader && *k != new_leader)
         .context("there is no third node")?;
-    fixture.cluster.kill(other).await?;
+    fixture.cluster.kill(other_node).await?;
     with_timeout(
         STEP_TIMEOUT,
         "messages that need the recovered node",
         fixture.send(MESSAGES),
     )
     .await??;
-    fixture.cluster.restart(other).await?;
+    fixture.cluster.restart(other_node).await?;
     fixture.verify_and_finish().await
 }

@@ -1,5 +1,5 @@
-//! Full disks: below its reserve, a node leads no shard and accepts no new messages. When no space
-//! is left, it exits.
+//! Full disks: when free space drops below the reserve, a node leads no shard and accepts no new
+//! messages. When no space is left, it exits.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use roost_chaos_tests::recording_client::{PendingSend, RecordingClient, record_d
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::{Code, ConnectionState, Credentials, SendResult, ServerError};
 
-use crate::tmpfs::{Tmpfs, failure_marker};
+use crate::tmpfs_fixture::{Tmpfs, failure_marker};
 use crate::{ANN, BOB, CAROL, EXIT_INTERNAL, STEP_TIMEOUT};
 
 const DISK_MIB: u64 = 192;
@@ -27,7 +27,7 @@ struct Fixture {
     sender: RecordingClient,
     bob: Credentials,
     carol: Credentials,
-    sent: Cell<usize>,
+    sent_count: Cell<usize>,
 }
 
 impl Fixture {
@@ -50,7 +50,7 @@ impl Fixture {
             carol: cluster.add_device(CAROL, "phone").await?,
             disks,
             cluster,
-            sent: Cell::new(0),
+            sent_count: Cell::new(0),
         })
     }
 
@@ -59,8 +59,8 @@ impl Fixture {
     }
 
     async fn start_send(&self, bytes: usize) -> Result<PendingSend> {
-        self.sent.set(self.sent.get() + 1);
-        let id = format!("m-{}", self.sent.get());
+        self.sent_count.set(self.sent_count.get() + 1);
+        let id = format!("m-{}", self.sent_count.get());
         self.sender.send(BOB, &id, vec![b'm'; bytes], None).await
     }
 
@@ -88,8 +88,8 @@ impl Fixture {
                 .id
                 .clone();
             let all_have_leaders = status.shards.iter().all(|shard| !shard.leader.is_empty());
-            let leads = status.shards.iter().any(|shard| shard.leader == target);
-            Ok((all_have_leaders && !leads).then_some(()))
+            let is_leader = status.shards.iter().any(|shard| shard.leader == target);
+            Ok((all_have_leaders && !is_leader).then_some(()))
         })
         .await
     }
@@ -101,9 +101,11 @@ impl Fixture {
             self.cluster.client_options(&self.bob),
             None,
         )?;
-        let deliveries = listener.receive(self.sent.get(), STEP_TIMEOUT).await?;
+        let deliveries = listener
+            .receive(self.sent_count.get(), STEP_TIMEOUT)
+            .await?;
         listener
-            .ack(deliveries[self.sent.get() - 1].cursor(), STEP_TIMEOUT)
+            .ack(deliveries[self.sent_count.get() - 1].cursor(), STEP_TIMEOUT)
             .await?;
         record_drained(&self.cluster.history, &self.bob);
         // A mounted directory cannot be removed.
@@ -112,12 +114,12 @@ impl Fixture {
     }
 }
 
-/// A node below its reserve gives up its leaderships, and the other nodes serve. If a majority is
-/// below the reserve, senders get the retryable `DISK_LOW`, while acks and expiry keep working.
-/// Service resumes automatically once space is freed.
+/// A node whose free space is below the reserve steps down as leader of its shards, and the other
+/// nodes keep serving. If a majority is below the reserve, senders get the retryable `DISK_LOW`,
+/// while acks and expiry keep working. Service resumes automatically once space is freed.
 ///
-/// One tmpfs is filled with bytes, and a second with empty files, which use up inodes but not
-/// space. `df` confirms that both are below the reserve.
+/// One tmpfs is filled with data, and a second with empty files, which use up inodes but not space.
+/// `df` confirms that both are below the reserve.
 #[tokio::test]
 async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
     let reserve = format!("[storage]\ndisk_reserve_percent = {RESERVE_PERCENT}\n");
@@ -147,7 +149,7 @@ async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
     fixture
         .cluster
         .record_fault(format!("node {second} has few inodes left"));
-    let rejected = send_until_disk_low(&fixture).await?;
+    let pending_response = send_until_disk_low(&fixture).await?;
 
     // Below the reserve, Carol's acknowledged and expired entries are still removed.
     let listener = RecordingClient::listen(
@@ -170,7 +172,7 @@ async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
         fixture.disk(k).free()?;
     }
     fixture.cluster.record_fault("disk space is freed");
-    let response = rejected.await?;
+    let response = pending_response.await?;
     ensure!(response.is_accepted(), "{response:?}");
     fixture.send(MESSAGES).await?;
     fixture.verify_and_finish().await
@@ -185,12 +187,12 @@ async fn send_until_disk_low(fixture: &Fixture) -> Result<LocalBoxFuture<'_, Res
             .sender
             .wait_response(pending, STEP_TIMEOUT)
             .boxed_local();
-        let rejected = poll_until(STEP_TIMEOUT, "a rejection", async || {
+        let next_rejection = poll_until(STEP_TIMEOUT, "a rejection", async || {
             Ok(current_rejection(&fixture.sender))
         });
         tokio::select! {
             response = &mut response => ensure!(response?.is_accepted(), "the message was rejected permanently"),
-            rejection = rejected => {
+            rejection = next_rejection => {
                 let rejection = rejection?;
                 ensure!(rejection.code == Code::DiskLow && rejection.retryable, "{rejection:?}");
                 return Ok(response);
@@ -219,47 +221,47 @@ async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
     const BODIES_MAX: usize = 3_000;
     let mut fixture = Fixture::start("[storage]\ndisk_reserve_percent = 0\n").await?;
     fixture.send(MESSAGES).await?;
-    let full = fixture.cluster.leader_of(BOB).await?;
-    fixture.disk(full).fill()?;
+    let full_node = fixture.cluster.leader_of(BOB).await?;
+    fixture.disk(full_node).fill()?;
     fixture
         .cluster
-        .record_fault(format!("the disk of node {full} is full"));
+        .record_fault(format!("the disk of node {full_node} is full"));
     for _ in 0..BODIES_MAX {
         let pending = fixture.start_send(BODY_BYTES).await?;
         let response = fixture.sender.wait_response(pending, STEP_TIMEOUT).await?;
         ensure!(response.is_accepted(), "{response:?}");
-        if !fixture.cluster.local.node_mut(full).is_running() {
+        if !fixture.cluster.local.node_mut(full_node).is_running() {
             break;
         }
     }
-    let node = fixture.cluster.local.node_mut(full);
+    let node = fixture.cluster.local.node_mut(full_node);
     let status = with_timeout(STEP_TIMEOUT, "the node to exit", node.wait()).await??;
     let marker = failure_marker(&node.data_dir());
-    let log = fixture.cluster.log(full)?;
+    let log = fixture.cluster.log(full_node)?;
     ensure!(status.code() == Some(EXIT_INTERNAL), "{status}: {log}");
     ensure!(log.contains("No space left on device"), "{log}");
     ensure!(marker.exists(), "there is no {}", marker.display());
 
     println!(
         "exiting freed {} bytes",
-        fixture.disk(full).available_bytes()?
+        fixture.disk(full_node).available_bytes()?
     );
-    fixture.disk(full).fill()?;
+    fixture.disk(full_node).fill()?;
     fixture.send(MESSAGES).await?;
-    let node = fixture.cluster.local.node_mut(full);
+    let node = fixture.cluster.local.node_mut(full_node);
     node.start()?;
     let status = with_timeout(STEP_TIMEOUT, "the rejection", node.wait()).await??;
-    let log = fixture.cluster.log(full)?;
+    let log = fixture.cluster.log(full_node)?;
     ensure!(!status.success(), "the node started on a full disk");
     ensure!(log.contains("still fails its test"), "{log}");
 
-    fixture.disk(full).free()?;
-    fixture.cluster.restart(full).await?;
+    fixture.disk(full_node).free()?;
+    fixture.cluster.restart(full_node).await?;
     ensure!(!marker.exists(), "the failure marker was not removed");
     // With another node killed, this node is needed for a quorum.
-    let other = full % 3 + 1;
-    fixture.cluster.kill(other).await?;
+    let other_node = full_node % 3 + 1;
+    fixture.cluster.kill(other_node).await?;
     fixture.send(MESSAGES).await?;
-    fixture.cluster.restart(other).await?;
+    fixture.cluster.restart(other_node).await?;
     fixture.verify_and_finish().await
 }

@@ -5,11 +5,11 @@
 
 mod failing_syncs;
 mod full_disk;
-mod loop_device;
+mod loop_device_fixture;
 mod power_loss;
-mod sync_faults;
+mod sync_fault_injector;
 mod system_commands;
-mod tmpfs;
+mod tmpfs_fixture;
 
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_client::Credentials;
 use roost_local::Config;
 
-use crate::loop_device::{Disk, power_off};
+use crate::loop_device_fixture::{Disk, power_off};
 
 const ANN: &str = "+15550001";
 const USERS: [&str; 2] = ["+15550002", "+15550003"];
@@ -53,9 +53,9 @@ impl Fixture {
     async fn lose_power_under_load(&mut self) -> Result<Vec<Credentials>> {
         let cluster = &mut self.cluster;
         let ann = cluster.add_device(ANN, "phone").await?;
-        let mut offline = Vec::new();
+        let mut offline_devices = Vec::new();
         for user in USERS {
-            offline.push(cluster.add_device(user, "phone").await?);
+            offline_devices.push(cluster.add_device(user, "phone").await?);
         }
         let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
         let mut in_flight = FuturesUnordered::new();
@@ -86,18 +86,18 @@ impl Fixture {
         for disk in &self.disks {
             disk.power_on()?;
         }
-        Ok(offline)
+        Ok(offline_devices)
     }
 
-    async fn restart_and_verify(&mut self, offline: &[Credentials]) -> Result<()> {
+    async fn restart_and_verify(&mut self, offline_devices: &[Credentials]) -> Result<()> {
         let cluster = &mut self.cluster;
         cluster.local.start_all()?;
         cluster.local.wait_ready().await?;
-        for device in offline {
-            let queued = cluster.queued_entries(&device.user).await? as usize;
+        for device in offline_devices {
+            let queued_count = cluster.queued_entries(&device.user).await? as usize;
             let listener =
                 RecordingClient::listen(&cluster.history, cluster.client_options(device), None)?;
-            listener.receive(queued, STEP_TIMEOUT).await?;
+            listener.receive(queued_count, STEP_TIMEOUT).await?;
             record_drained(&cluster.history, device);
         }
         cluster.check()
@@ -113,15 +113,15 @@ impl Fixture {
     }
 }
 
-/// *Accepted* means on stable storage on a majority. Messages are pipelined to two offline users,
-/// and right after the 1,000th *accepted*, all three file systems shut down without flushing their
-/// journals. Each must lose a file that was never synced, yet every accepted message must be
-/// delivered.
+/// An *accepted* message is on stable storage on a majority of nodes. Messages are pipelined to two
+/// offline users. Right after the 1,000th is accepted, all three file systems shut down without
+/// flushing their journals. Each file system must lose a file that was never synced, yet every
+/// accepted message must be delivered.
 #[tokio::test]
 async fn accepted_messages_survive_power_loss_on_all_nodes() -> Result<()> {
     let mut fixture = start_fixture(|config| config).await?;
-    let offline = fixture.lose_power_under_load().await?;
-    fixture.restart_and_verify(&offline).await?;
+    let offline_devices = fixture.lose_power_under_load().await?;
+    fixture.restart_and_verify(&offline_devices).await?;
     let Fixture { cluster, disks } = fixture;
     drop(disks);
     cluster.finish().await
@@ -145,8 +145,8 @@ async fn power_loss_is_detected_with_syncs_disabled() -> Result<()> {
         })
     })
     .await?;
-    let offline = fixture.lose_power_under_load().await?;
-    let Err(failure) = fixture.restart_and_verify(&offline).await else {
+    let offline_devices = fixture.lose_power_under_load().await?;
+    let Err(failure) = fixture.restart_and_verify(&offline_devices).await else {
         bail!(
             "no message was lost even with syncs disabled, so the power loss test proves nothing"
         );

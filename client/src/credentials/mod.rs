@@ -263,8 +263,8 @@ fn create_private_dir(dir: &Path) -> Result<(), CredentialsError> {
         .mode(0o700)
         .create(dir)
         .map_err(file_error(dir))?;
-    for created in missing {
-        let ancestors = created.parent().filter(|path| !path.as_os_str().is_empty());
+    for new_dir in missing {
+        let ancestors = new_dir.parent().filter(|path| !path.as_os_str().is_empty());
         sync_dir(ancestors.unwrap_or(Path::new(".")))?;
     }
     Ok(())
@@ -381,14 +381,14 @@ mod tests {
 
     #[test]
     fn rejects_names_that_escape_directory() {
-        for bad in ["", ".", "..", "a/b", "/etc", ".hidden", "a\0"] {
+        for name in ["", ".", "..", "a/b", "/etc", ".hidden", "a\0"] {
             assert!(
-                Credentials::path(Path::new("d"), bad, "x").is_err(),
-                "{bad:?}"
+                Credentials::path(Path::new("d"), name, "x").is_err(),
+                "{name:?}"
             );
             assert!(
-                Credentials::path(Path::new("d"), "x", bad).is_err(),
-                "{bad:?}"
+                Credentials::path(Path::new("d"), "x", name).is_err(),
+                "{name:?}"
             );
         }
     }

@@ -9,7 +9,7 @@ use roost_api::v1::{self, Code, Status, client_frame, server_frame};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
 
-use super::server::{MockServer, MockSession, error, wire_cursor, with_timeout};
+use super::mock_server::{MockServer, MockSession, error, wire_cursor, with_timeout};
 use crate::{AttachOptions, Client, Incoming, SendOptions};
 
 /// Maximum time by which `sent_at_ms` may be ahead of the server's clock.
@@ -45,8 +45,8 @@ struct Model {
     /// Statuses for which no receipt was sent, by message id.
     unreported_statuses: HashMap<String, Status>,
     /// Expected outcome of each message, and the tasks that wait for them.
-    expected: Vec<String>,
-    sent: Vec<JoinHandle<String>>,
+    expected_outcomes: Vec<String>,
+    send_tasks: Vec<JoinHandle<String>>,
     received: Vec<String>,
     has_gap: bool,
 }
@@ -81,8 +81,8 @@ impl Model {
             last_sends: HashMap::new(),
             producer_positions: HashMap::new(),
             unreported_statuses: HashMap::new(),
-            expected: scenario.sent.split(' ').map(str::to_owned).collect(),
-            sent: Vec::new(),
+            expected_outcomes: scenario.sent.split(' ').map(str::to_owned).collect(),
+            send_tasks: Vec::new(),
             received: Vec::new(),
             has_gap: false,
         };
@@ -148,12 +148,12 @@ impl Model {
             let client = Arc::clone(&self.client);
             let send = client.send("bob", (*name).to_owned(), SendOptions::default());
             let handle = with_timeout(send).await.expect("taken");
-            let target = match &self.expected[self.sent.len()][..] {
+            let target = match &self.expected_outcomes[self.send_tasks.len()][..] {
                 "READ" | "EXPIRED" => Status::Read,
                 "DELIVERED" => Status::Delivered,
                 _ => Status::Accepted,
             };
-            self.sent.push(tokio::spawn(async move {
+            self.send_tasks.push(tokio::spawn(async move {
                 let response = handle.await.expect("a result");
                 let response = client
                     .wait_status(&response, target)
@@ -237,7 +237,7 @@ impl Model {
     }
 
     async fn outcomes(&mut self) -> Vec<String> {
-        let sent = futures::future::try_join_all(std::mem::take(&mut self.sent));
+        let sent = futures::future::try_join_all(std::mem::take(&mut self.send_tasks));
         tokio::pin!(sent);
         loop {
             tokio::select! {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use roost_api::v1::{self, Code, client_frame, server_frame};
 
-use super::server::{MockServer, MockSession, error, wire_cursor, with_timeout};
+use super::mock_server::{MockServer, MockSession, error, wire_cursor, with_timeout};
 use crate::{AttachOptions, Client, Cursor, Error, Event, Incoming};
 
 fn attached_client(server: &MockServer) -> Client {
@@ -90,8 +90,8 @@ async fn acks_entries_of_earlier_session_only_after_redelivery() {
     assert_eq!(with_timeout(client.acked(cursor(3))).await, Ok(cursor(3)));
 }
 
-/// Only one ack is in flight at a time, followed by the newest. `close` waits until that is
-/// committed.
+/// Only one ack is in flight at a time, and the next ack carries the newest cursor. `close` waits
+/// until that cursor is committed.
 #[tokio::test]
 async fn close_flushes_acks() {
     let mut server = MockServer::start().await;
@@ -114,8 +114,9 @@ async fn close_flushes_acks() {
 }
 
 /// The cursor in a response skips expired entries, so it can be ahead of the requested cursor. The
-/// server frees window capacity only for entries that the client acknowledges. A client that did
-/// not acknowledge already committed entries never regained that capacity.
+/// client must still acknowledge these already committed entries, because the server frees window
+/// capacity only for acknowledged entries. Regression: the client did not, and never regained that
+/// capacity.
 #[tokio::test]
 async fn acks_already_committed_cursor() {
     let mut server = MockServer::start().await;
@@ -164,7 +165,7 @@ async fn rejected_ack_is_reported_and_not_retried() {
     assert_eq!(recv_ack(&mut session).await, 9);
     session
         .send_frame(server_frame::Frame::Ack(v1::AckResponse {
-            // The requested cursor, which must not count as committed.
+            // The rejection echoes the requested cursor, which must not count as committed.
             cursor: Some(wire_cursor(9)),
             error: Some(error(Code::BadCursor)),
         }))

@@ -2,7 +2,7 @@
 
 mod conformance;
 mod incoming;
-mod messages;
+mod mock_server;
 mod receipts;
-mod server;
+mod sending;
 mod sessions;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use roost_api::v1::{self, Status, server_frame};
 
-use super::server::{MockServer, MockSession, error, wire_cursor, with_timeout};
+use super::mock_server::{MockServer, MockSession, error, wire_cursor, with_timeout};
 use crate::{Client, Error, SendOptions, SendResult};
 
 async fn start_watching_client() -> (MockServer, Client, MockSession) {
@@ -38,8 +38,8 @@ async fn receipts_resolve_waits() {
     let (_, first) = send_accepted(&client, &mut session, "a", 1).await;
     let (_, second) = send_accepted(&client, &mut session, "b", 2).await;
     let serve = async {
-        // The client may have sent before or after it handled `Watching`, so it may or may not
-        // query. The result is the same.
+        // The client may have sent the messages before or after it handled `Watching`, so it may or
+        // may not query their status. The result is the same.
         session.send_receipt(Status::Delivered, 1).await;
         session.send_receipt(Status::Read, 2).await;
         loop {

@@ -6,7 +6,7 @@ use futures::StreamExt as _;
 use roost_api::v1::{self, Code, Epoch, client_frame, server_frame};
 use tokio::net::TcpListener;
 
-use super::server::{MockServer, options, with_timeout};
+use super::mock_server::{MockServer, options, with_timeout};
 use crate::clock::tests::simulate_suspend;
 use crate::{AttachOptions, Client, ConnectionState, Error, Incoming, Options, SendOptions};
 
@@ -29,7 +29,8 @@ async fn termination_reports_reason() {
     }
 }
 
-/// A server that is down and one that accepts connections but never responds cost one attempt each.
+/// The client fails over past a server that is down and a server that accepts connections but never
+/// responds, with one attempt each.
 #[tokio::test]
 async fn fails_over_to_other_servers() {
     let mut server = MockServer::start().await;
@@ -137,11 +138,11 @@ async fn reconnects_after_long_system_sleep() {
     second.accept(&send, 1).await;
     let response = with_timeout(handle.expect("taken")).await;
     assert!(response.expect("a result").is_accepted());
-    // Kept open until now, although the client has abandoned this session.
+    // The first session stays open until now, although the client has abandoned it.
     drop(first);
 }
 
-/// The server responds to pings, but not to a message.
+/// The client reconnects if the server responds to pings but not to a message.
 #[tokio::test]
 async fn reconnects_after_response_timeout() {
     let mut server = MockServer::start().await;
@@ -252,7 +253,7 @@ async fn unknown_frames_kinds_and_codes_do_not_end_a_session() {
         .await;
     let incoming = with_timeout(client.entries().next()).await;
     assert!(
-        matches!(&incoming, Some(Incoming::Delivery(it)) if it.envelope.kind == UNKNOWN),
+        matches!(&incoming, Some(Incoming::Delivery(delivery)) if delivery.envelope.kind == UNKNOWN),
         "{incoming:?}"
     );
 

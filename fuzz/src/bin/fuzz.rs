@@ -13,12 +13,12 @@ use std::sync::OnceLock;
 use libfuzzer_sys::fuzz_target;
 use roost_fuzz::{ALL, Target};
 
-static CHOSEN: OnceLock<Target> = OnceLock::new();
+static SELECTED_TARGET: OnceLock<Target> = OnceLock::new();
 
 fuzz_target!(
     init: select_target(),
     |input: &[u8]| {
-        let target = CHOSEN.get().expect("the target is selected at startup");
+        let target = SELECTED_TARGET.get().expect("the target is selected at startup");
         (target.read)(input);
     }
 );
@@ -33,5 +33,5 @@ fn select_target() {
     for (number, seed) in (target.seeds)().iter().enumerate() {
         fs::write(format!("corpus/seed-{number}"), seed).expect("failed to write a seed");
     }
-    CHOSEN.get_or_init(|| *target);
+    SELECTED_TARGET.get_or_init(|| *target);
 }

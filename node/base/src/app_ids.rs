@@ -12,9 +12,9 @@ use std::fmt::Write as _;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::types::{APP_GROUP_PREFIX, APP_USER_PREFIX, UserId};
+use crate::ids::{APP_GROUP_PREFIX, APP_USER_PREFIX, UserId};
 
-/// Pairs of an external prefix, as backends write it, and the corresponding Roost prefix.
+/// Pairs of an external prefix, as used by app backends, and the corresponding Roost prefix.
 const PREFIXES: [(&str, &str); 2] = [("user:", APP_USER_PREFIX), ("group:", APP_GROUP_PREFIX)];
 
 /// Maximum size of an app's user or group id in bytes. Matches the limit for `sub` in OpenID
@@ -129,20 +129,23 @@ mod tests {
             assert_eq!(address(expected), input);
         }
         assert!(user(&"Q".repeat(29)).is_ok() && user(&"q".repeat(59)).is_ok());
-        let long = user(&"Q".repeat(30)).map(|it| it.to_string());
+        let long_id = user(&"Q".repeat(30)).map(|user_id| user_id.to_string());
         let hashed = "user._90a3c89d16d0fc995af32a183c4dd79a575d88714";
-        assert_eq!((long.as_deref(), &*address(hashed)), (Ok(hashed), hashed));
+        assert_eq!(
+            (long_id.as_deref(), &*address(hashed)),
+            (Ok(hashed), hashed)
+        );
         for invalid in ["", &"q".repeat(256)] {
             assert_eq!(user(invalid), Err(InvalidAppId));
         }
     }
 
     proptest! {
-        /// Two app ids never map to the same account, and none maps to the id of a phone number,
-        /// service account or group.
+        /// Two app ids never map to the same account, and no app id maps to the id of a phone
+        /// number, service account or group.
         ///
-        /// Every generated id fits in 59 bytes: an ASCII character takes up to 3, and U+00E9
-        /// takes 8.
+        /// Every generated id fits in 59 bytes once encoded: an ASCII character takes up to 3
+        /// bytes, and U+00E9 takes 8.
         #[test]
         fn app_id_round_trips_through_user_id(
             id in "[a-cA-C0-9_.:+@\\x00]{1,19}|[a-cA-C0-9_.:+@\\x00\u{e9}]{1,7}"

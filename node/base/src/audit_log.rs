@@ -1,7 +1,7 @@
 //! Audit log of admin commands: `admin.log` in the data directory of the node that received them,
 //! one JSON object per line.
 //!
-//! Each record is synced before its command runs, and the command fails if the sync does. An
+//! Each record is synced before its command runs, and the command fails if the sync fails. An
 //! account change gets a second record with its outcome, which `roost restore --replay` reads.
 //! Records identify accounts by a keyed hash, never by phone number.
 //!
@@ -29,7 +29,8 @@ pub enum Action {
     Suspend,
     Resume,
     Unlock,
-    /// Appears only in replay lists for a restore, because blocking is done by users.
+    /// Appears only in replay lists for a restore, because blocking is a user action, not an admin
+    /// command.
     Block,
     GrantToken,
     RevokeToken,
@@ -67,8 +68,8 @@ pub struct AuditRecord {
     /// Absent in the record written before the command runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,
-    /// The start of this cluster's log. Set only if a restore replayed this record and copied it
-    /// here.
+    /// Position at which this cluster's Raft log starts. Set only if a restore replayed this record
+    /// and copied it here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replayed_at: Option<Position>,
 }

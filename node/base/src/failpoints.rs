@@ -3,8 +3,9 @@
 //!
 //! Without the `failpoints` feature, [`on`] is a constant `false` and its uses compile to nothing.
 //! With the feature, a process enables the single failpoint named by `ROOST_FAILPOINT`, if any.
-//! `tests/it/mutation_tests.rs` lists the violation that each failpoint must trigger. Clock skew, a
-//! slow disk and a newer version violate no guarantee, and have their own variables.
+//! `tests/it/mutation_tests.rs` lists the violation that each failpoint must trigger. Simulated
+//! clock skew, slow disks and newer versions violate no guarantee, and are controlled by separate
+//! environment variables.
 
 #[cfg(all(feature = "failpoints", not(debug_assertions)))]
 compile_error!(
@@ -78,8 +79,10 @@ pub fn chosen() -> Option<Failpoint> {
     static CHOSEN: OnceLock<Option<Failpoint>> = OnceLock::new();
     *CHOSEN.get_or_init(|| {
         let name = std::env::var("ROOST_FAILPOINT").ok()?;
-        let known = Failpoint::ALL.iter().find(|known| known.name() == name);
-        Some(*known.unwrap_or_else(|| panic!("ROOST_FAILPOINT={name}: unknown failpoint")))
+        let failpoint = Failpoint::ALL
+            .iter()
+            .find(|failpoint| failpoint.name() == name);
+        Some(*failpoint.unwrap_or_else(|| panic!("ROOST_FAILPOINT={name}: unknown failpoint")))
     })
 }
 
@@ -93,8 +96,8 @@ pub const fn chosen() -> Option<Failpoint> {
 /// Whether the given failpoint is enabled in this process.
 #[cfg(feature = "failpoints")]
 #[must_use]
-pub fn on(which: Failpoint) -> bool {
-    chosen() == Some(which)
+pub fn on(failpoint: Failpoint) -> bool {
+    chosen() == Some(failpoint)
 }
 
 /// Always `false`.
@@ -119,7 +122,7 @@ pub fn key_log() -> std::sync::Arc<dyn rustls::KeyLog> {
     std::sync::Arc::new(rustls::NoKeyLog {})
 }
 
-/// Returns the wall clock time that this process sees when the real time is `right_ms`, in
+/// Returns the wall clock time that this process sees when the real time is `real_ms`, in
 /// milliseconds since the Unix epoch. The file named by `ROOST_FAILPOINT_CLOCK` specifies the skew
 /// as two numbers: the offset in milliseconds, and the drift in milliseconds per second since the
 /// file was written.
@@ -128,22 +131,22 @@ pub fn key_log() -> std::sync::Arc<dyn rustls::KeyLog> {
 /// Panics if the file does not contain two numbers.
 #[cfg(feature = "failpoints")]
 #[must_use]
-pub fn wall_clock_ms(right_ms: u64) -> u64 {
+pub fn wall_clock_ms(real_ms: u64) -> u64 {
     use std::path::PathBuf;
     use std::sync::OnceLock;
 
     static FILE: OnceLock<Option<PathBuf>> = OnceLock::new();
     let file = FILE.get_or_init(|| std::env::var_os("ROOST_FAILPOINT_CLOCK").map(PathBuf::from));
     let Some(file) = file else {
-        return right_ms;
+        return real_ms;
     };
     let ahead_ms = || {
         let text = std::fs::read_to_string(file).ok()?;
-        let (ahead_ms, gains_ms) = text.trim().split_once(' ')?;
-        let written = file.metadata().and_then(|file| file.modified()).ok()?;
-        let seconds = written.elapsed().unwrap_or_default().as_secs_f64();
-        let gained_ms = seconds * gains_ms.parse::<f64>().ok()?;
-        Some(ahead_ms.parse::<i64>().ok()? + gained_ms as i64)
+        let (ahead_ms, drift_rate_ms) = text.trim().split_once(' ')?;
+        let written_at = file.metadata().and_then(|file| file.modified()).ok()?;
+        let seconds = written_at.elapsed().unwrap_or_default().as_secs_f64();
+        let drift_ms = seconds * drift_rate_ms.parse::<f64>().ok()?;
+        Some(ahead_ms.parse::<i64>().ok()? + drift_ms as i64)
     };
     let ahead_ms = ahead_ms().unwrap_or_else(|| {
         panic!(
@@ -151,7 +154,7 @@ pub fn wall_clock_ms(right_ms: u64) -> u64 {
             file.display()
         )
     });
-    right_ms.saturating_add_signed(ahead_ms)
+    real_ms.saturating_add_signed(ahead_ms)
 }
 
 /// Returns the real time unchanged.
@@ -197,7 +200,7 @@ pub const fn sync_delay() -> std::time::Duration {
 #[must_use]
 pub fn levels_ahead() -> u32 {
     static AHEAD: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
-        std::env::var_os("ROOST_FAILPOINT_NEXT_LEVEL").is_some_and(|set| !set.is_empty())
+        std::env::var_os("ROOST_FAILPOINT_NEXT_LEVEL").is_some_and(|value| !value.is_empty())
     });
     u32::from(*AHEAD)
 }

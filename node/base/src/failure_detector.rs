@@ -26,14 +26,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::types::NodeId;
+use crate::ids::NodeId;
 
 /// Sync duration after which the process counts as stuck and needs a restart.
 pub const SYNC_STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum offset between a node's wall clock and the majority's, in milliseconds. Beyond it, shard
-/// time ignores the clock and the node transfers leadership away. Synchronized clocks are far
-/// closer, so only a faulty clock reaches this limit.
+/// Maximum offset between a node's wall clock and the clocks of the majority, in milliseconds.
+/// Beyond this offset, shard time ignores the node's clock and the node transfers leadership away.
+/// Synchronized clocks differ by far less, so only a faulty clock reaches this limit.
 pub const CLOCK_OFFSET_MAX_MS: u64 = 30_000;
 
 /// Maximum time without contact with a quorum before a leader must assume that it may have been
@@ -49,8 +49,9 @@ pub const SHARD_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// node needs to reach its leaders.
 pub const NO_MAJORITY_MAX: Duration = Duration::from_secs(10);
 
-/// Time without any response for a shard after which a node counts as silent. Longer than the limit
-/// for a shard, because a busy node responds late and a second request would add to its load.
+/// Time after which a node counts as silent if it has sent no response for a shard. Longer than the
+/// corresponding limit for a shard, because a busy node responds late and a second request would
+/// add to its load.
 pub const NODE_SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Maximum time that a node spends finding the leader for a session's account. Longer than an
@@ -62,7 +63,8 @@ pub const NO_LEADER_MAX: Duration = Duration::from_secs(3);
 /// second.
 pub const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// Silence after which a node counts as down. Longer than a process restart and most host reboots.
+/// Time without contact after which a node counts as down. Longer than a process restart and most
+/// host reboots.
 pub const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Time for which a faulty node must stay healthy before it regains leadership.
@@ -71,22 +73,22 @@ pub const HEALTHY_PERIOD: Duration = Duration::from_secs(5);
 /// Sync latency below which a disk never counts as slow.
 const SLOW_SYNC_MIN: Duration = Duration::from_millis(100);
 
-/// Factor by which a disk must be slower than the others to count as slow.
+/// Factor by which a disk must be slower than the other nodes' disks to count as slow.
 const SLOW_SYNC_FACTOR: u32 = 10;
 
-/// Whether a disk is far slower than most others. The arguments are typical sync latencies, or zero
-/// if unknown. Requires at least two other disks for comparison.
+/// Whether a disk is far slower than most other disks. The arguments are typical sync latencies, or
+/// zero if unknown. Requires at least two other disks for comparison.
 pub fn is_slow(sync: Duration, others: impl IntoIterator<Item = Duration>) -> bool {
-    let measured = others.into_iter().filter(|sync| !sync.is_zero());
-    let mut others: Vec<Duration> = measured.collect();
+    let known_latencies = others.into_iter().filter(|sync| !sync.is_zero());
+    let mut others: Vec<Duration> = known_latencies.collect();
     others.sort_unstable();
     // With two other disks, this picks the slower one.
     let median = others.get(others.len() / 2).copied().unwrap_or_default();
     others.len() >= 2 && sync >= SLOW_SYNC_MIN && sync >= SLOW_SYNC_FACTOR * median
 }
 
-/// Silence, in multiples of the maximum election timeout, after which a node counts as partitioned.
-/// By then the other nodes have elected new leaders.
+/// Time without contact, in multiples of the maximum election timeout, after which a node counts as
+/// partitioned. By then the other nodes have elected new leaders.
 const PARTITION_ELECTION_TIMEOUTS: u32 = 3;
 
 /// Number of consecutive checks that must detect silence. A node that was paused initially sees a
@@ -109,16 +111,17 @@ impl PartitionDetector {
         silences: impl IntoIterator<Item = Duration>,
         election_max: Duration,
     ) -> bool {
-        let mut silent = silences
+        let mut silent_flags = silences
             .into_iter()
             .map(|silence| silence > PARTITION_ELECTION_TIMEOUTS * election_max);
         // One replica in contact with a peer rules out a partition. A node without replicas has no
         // evidence, and does not count as partitioned.
-        self.silent_checks = if silent.next() == Some(true) && silent.all(|is_silent| is_silent) {
-            self.silent_checks.saturating_add(1)
-        } else {
-            0
-        };
+        self.silent_checks =
+            if silent_flags.next() == Some(true) && silent_flags.all(|is_silent| is_silent) {
+                self.silent_checks.saturating_add(1)
+            } else {
+                0
+            };
         self.silent_checks >= PARTITION_CHECKS
     }
 }
@@ -170,8 +173,7 @@ impl ResponseTracker {
     }
 }
 
-/// Tracks since when each node has been healthy enough to lead. Nodes without an entry are
-/// unhealthy.
+/// Tracks how long each node has been healthy enough to lead. Nodes without an entry are unhealthy.
 #[derive(Debug, Default)]
 pub struct HealthTracker(BTreeMap<NodeId, Instant>);
 
@@ -216,7 +218,7 @@ mod tests {
 
     #[test]
     fn disk_is_slow_only_relative_to_two_or_more_peers() {
-        for (sync_ms, others_ms, slow) in [
+        for (sync_ms, others_ms, expected) in [
             (500, vec![2, 3], true),
             (90, vec![2, 3], false),
             (500, vec![400, 2], false),
@@ -226,7 +228,7 @@ mod tests {
         ] {
             let others = others_ms.iter().copied().map(Duration::from_millis);
             let is_slow = is_slow(Duration::from_millis(sync_ms), others);
-            assert_eq!(is_slow, slow, "{sync_ms} {others_ms:?}");
+            assert_eq!(is_slow, expected, "{sync_ms} {others_ms:?}");
         }
     }
 

@@ -1,16 +1,16 @@
 //! Base crate of the server: identifiers, settings, metrics, logging, authentication and rate
 //! limits. Depends on no other server crate.
 
-pub mod admission;
+pub mod admission_policy;
 pub mod app_ids;
 pub mod audit_log;
 pub mod auth;
 pub mod config;
 pub mod failpoints;
 pub mod failure_detector;
-pub mod limits;
+pub mod ids;
+pub mod logging;
 pub mod metrics;
+pub mod rate_limits;
 pub mod stderr;
-pub mod telemetry;
-pub mod types;
 pub mod versions;

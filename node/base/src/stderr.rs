@@ -1,8 +1,8 @@
 //! Non-blocking standard error for long-running commands.
 //!
 //! After [`start`], a dedicated thread writes the log, panic messages and the final error message.
-//! If the reader stalls, lines queue up to a limit; further ones are dropped and counted. Code that
-//! runs in a node must not use `eprintln!` or `println!`: they block on a full pipe.
+//! If the reader stalls, lines queue up to a limit; further lines are dropped and counted. Code
+//! that runs in a node must not use `eprintln!` or `println!`: they block on a full pipe.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
@@ -30,8 +30,9 @@ pub struct Queue {
     sender: NonBlocking,
     submitted: AtomicU64,
     progress: Arc<Progress>,
-    /// Keeps the thread alive. Dropping it is no substitute for [`flush`]: it shuts down the log
-    /// and, if the queue is full, prints to standard output, which may also be stalled.
+    /// Keeps the writer thread alive. Dropping the guard is not a substitute for [`flush`]: it
+    /// shuts down the log and, if the queue is full, prints to standard output, which may also be
+    /// stalled.
     _worker: WorkerGuard,
 }
 
@@ -85,16 +86,16 @@ impl Queue {
 
     /// Returns the number of lines lost because the queue was full or the write failed.
     pub fn dropped_lines(&self) -> u64 {
-        let overflowed = self.sender.error_counter().dropped_lines() as u64;
-        overflowed + self.progress.failed.load(Ordering::SeqCst)
+        let overflow_count = self.sender.error_counter().dropped_lines() as u64;
+        overflow_count + self.progress.failed.load(Ordering::SeqCst)
     }
 
-    /// Returns the number of lines that are neither written nor dropped yet.
+    /// Returns the number of lines that have not yet been written or dropped.
     pub fn pending_lines(&self) -> u64 {
-        let finished = self.progress.written.load(Ordering::SeqCst) + self.dropped_lines();
+        let finished_count = self.progress.written.load(Ordering::SeqCst) + self.dropped_lines();
         self.submitted
             .load(Ordering::SeqCst)
-            .saturating_sub(finished)
+            .saturating_sub(finished_count)
     }
 
     fn push(&self, line: &[u8]) {
@@ -104,8 +105,8 @@ impl Queue {
     }
 
     fn wait_until_written(&self, timeout: Duration) {
-        let started = Instant::now();
-        while self.pending_lines() > 0 && started.elapsed() < timeout {
+        let start_time = Instant::now();
+        while self.pending_lines() > 0 && start_time.elapsed() < timeout {
             thread::sleep(FLUSH_POLL_INTERVAL);
         }
     }
@@ -173,7 +174,7 @@ mod tests {
 
     #[test]
     fn stalled_reader_drops_and_counts_lines_without_blocking() -> io::Result<()> {
-        /// Far more than the pipe and the queue hold.
+        /// Far more lines than the pipe and the queue can hold.
         const LINES: u64 = 4096;
         const LINE: [u8; 1024] = [b'\n'; 1024];
         let (mut reader, writer) = io::pipe()?;
@@ -182,8 +183,8 @@ mod tests {
             queue.push(&LINE);
         }
         queue.wait_until_written(FLUSH_POLL_INTERVAL);
-        let dropped = queue.dropped_lines();
-        assert!(dropped > 0);
+        let dropped_count = queue.dropped_lines();
+        assert!(dropped_count > 0);
 
         let reader_thread = thread::spawn(move || {
             let mut bytes = Vec::new();
@@ -196,7 +197,7 @@ mod tests {
         drop(queue);
         let bytes = reader_thread.join().expect("the reader does not panic")?;
         assert!(bytes.ends_with(b"last"));
-        assert_eq!((bytes.len() / LINE.len()) as u64 + dropped, LINES);
+        assert_eq!((bytes.len() / LINE.len()) as u64 + dropped_count, LINES);
         Ok(())
     }
 

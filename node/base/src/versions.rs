@@ -1,13 +1,13 @@
-//! The versions that this build supports. Used by `roost --version`, peer links, proposers and
-//! apply.
+//! The versions that this build supports. Used by `roost --version`, peer links, proposers and the
+//! apply path.
 //!
-//! The **feature level** versions the commands and rows of shards. A build supports a range of
-//! levels, which it announces in its node record. The cluster uses the formats of its **active
-//! level**, which rises only after all nodes support a higher one (`meta/feature_levels.rs`). Until
-//! then, any node can be rolled back to its previous binary. Nodes without a common level do not
-//! open a link ([`check_levels`]). A replica that finds an unsupported level in its log or state
-//! stops ([`supports_level`]), because it would otherwise diverge. `CONTRIBUTING.md` explains how
-//! to change a format.
+//! The **feature level** is the version of the shards' command and row formats. A build supports a
+//! range of levels, which it announces in its node record. The cluster uses the formats of its
+//! **active level**, which is raised only after all nodes support a higher level
+//! (`meta/feature_levels.rs`). Until then, any node can be rolled back to its previous binary.
+//! Nodes without a common level do not open a link ([`check_levels`]). A replica that finds an
+//! unsupported level in its log or state stops ([`supports_level`]), because it would otherwise
+//! diverge. `CONTRIBUTING.md` explains how to change a format.
 
 use roost_proto::storage::NodeRecord;
 

@@ -4,13 +4,13 @@ use std::io::Write as _;
 
 use clap::Subcommand;
 use roost_admin_client::AdminError;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::{Code, Credentials, NewDevice};
 use roost_proto::admin::ExportedRow;
 
 use crate::connection_args::{AdminArgs, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::sanitize;
+use crate::message_output::sanitize;
 use crate::service_account;
 
 #[derive(Debug, clap::Args)]
@@ -113,10 +113,10 @@ async fn add(
     // Persist the key before sending it to the server. If a later step fails, rerunning the command
     // adds the same device.
     let new_device = NewDevice::begin(&dir, user, device_name)?;
-    let added = admin
+    let response = admin
         .add_device(user, device_name, new_device.key())
         .await?;
-    let (credentials, path) = new_device.finish(added.device)?;
+    let (credentials, path) = new_device.finish(response.device)?;
     let mut out = std::io::stdout().lock();
     if print {
         writeln!(out, "{}", serde_json::json!(credentials))?;
@@ -134,12 +134,12 @@ async fn add(
 }
 
 async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result<Exit, Failure> {
-    let mut written = Ok(());
+    let mut write_result = Ok(());
     let mut out = std::io::BufWriter::new(std::io::stdout());
     let admin = admin.admin(server)?;
     admin
         .list_accounts(|account| {
-            if written.is_err() {
+            if write_result.is_err() {
                 return;
             }
             let devices: Vec<String> = account
@@ -152,7 +152,7 @@ async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result
             } else {
                 String::new()
             };
-            written = writeln!(
+            write_result = writeln!(
                 out,
                 "{}{log_name}  devices: {}  queued: {} messages, {} bytes",
                 sanitize(&account.user),
@@ -166,7 +166,7 @@ async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result
             );
         })
         .await?;
-    written?;
+    write_result?;
     out.flush()?;
     Ok(Exit::Done)
 }
@@ -181,12 +181,12 @@ async fn remove(
     let admin = admin.admin(server)?;
     // Update the server first: if the command is interrupted here, rerunning it removes the
     // credentials.
-    let removed = match device {
+    let result = match device {
         Some(device) => admin.remove_device(user, device).await,
         None => admin.remove_account(user).await,
     };
     // The credentials may belong to another cluster and hold the only key to a device there.
-    if let Err(AdminError::Rejected(rejection)) = &removed
+    if let Err(AdminError::Rejected(rejection)) = &result
         && rejection.code == Code::NotFound
         && !Credentials::list_devices(&dir, user)?.is_empty()
     {
@@ -200,7 +200,7 @@ async fn remove(
             ),
         ));
     }
-    removed?;
+    result?;
     match device {
         Some(device) => Credentials::remove(&dir, user, device)?,
         None => Credentials::remove_all(&dir, user)?,
@@ -233,17 +233,17 @@ async fn unlock(args: &AccountArgs, server: &ServerArgs) -> Result<Exit, Failure
 }
 
 async fn export(args: &AccountArgs, server: &ServerArgs) -> Result<Exit, Failure> {
-    let mut written = Ok(());
+    let mut write_result = Ok(());
     let mut out = std::io::BufWriter::new(std::io::stdout());
     let admin = args.admin.admin(server)?;
     admin
         .export_account(args.user.as_str(), |row| {
-            if written.is_ok() {
-                written = write_row(&mut out, &row);
+            if write_result.is_ok() {
+                write_result = write_row(&mut out, &row);
             }
         })
         .await?;
-    written?;
+    write_result?;
     out.flush()?;
     Ok(Exit::Done)
 }

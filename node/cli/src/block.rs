@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 
 use crate::connection_args::{Identity, ServerArgs, parse_user};
 use crate::exit_code::{Exit, Failure};

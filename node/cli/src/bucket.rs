@@ -12,7 +12,7 @@ use roost_messaging::media::{Bucket, Usage};
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::output::format_time;
+use crate::message_output::format_time;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::{
     AttachOptions, Client, EphemeralEvent, Error, Event, Incoming, Kind, MessageSource, Presence,
     SendHandle, SendOptions, SendResult, Status, ephemeral_event,
@@ -15,13 +15,13 @@ use tokio::time::timeout;
 
 use crate::connection_args::{Identity, ServerArgs, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::sanitize;
+use crate::message_output::sanitize;
 use crate::signals::ShutdownSignal;
 use crate::stdin::Line;
-use crate::{output, stdin};
+use crate::{message_output, stdin};
 
-/// Maximum number of sent lines whose delivery status is tracked. Further lines show only their
-/// first tick.
+/// Maximum number of sent lines whose delivery status is tracked. Any further lines show only the
+/// first tick (accepted).
 const TRACKED_MESSAGES_MAX: usize = 256;
 /// Timeout for outstanding responses and read marks on exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -120,12 +120,12 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         }
     }
     drop(status_updates);
-    let flushed = timeout(FLUSH_TIMEOUT, flush(&client, &mut responses, &mut reads)).await;
+    let flush_result = timeout(FLUSH_TIMEOUT, flush(&client, &mut responses, &mut reads)).await;
     let (pending, unread) = (responses.len() + unsent, reads.len());
     let connection_state = client.connection_state();
     drop(reads);
     client.close().await;
-    flushed.unwrap_or(Ok(()))?;
+    flush_result.unwrap_or(Ok(()))?;
     let message = match (pending, unread) {
         (0, 0) => return Ok(Exit::Done),
         (0, unread) => format!("{unread} messages were shown, but may not be marked as read"),
@@ -212,17 +212,26 @@ fn format_incoming(incoming: &Incoming, peer: &UserId) -> Option<String> {
                 group if group == peer.as_str() => String::new(),
                 group => format!(" -> {}", sanitize(group)),
             };
-            let (from, body) = (sanitize(&envelope.from), output::format_body(envelope));
+            let (from, body) = (
+                sanitize(&envelope.from),
+                message_output::format_body(envelope),
+            );
             format!("{from}{group}: {body}")
         }
         Incoming::Copy(copy) if copy.envelope.to == peer.as_str() => {
-            let (device, body) = (copy.envelope.device, output::format_body(&copy.envelope));
+            let (device, body) = (
+                copy.envelope.device,
+                message_output::format_body(&copy.envelope),
+            );
             format!("  (from your device {device}) {body}")
         }
         Incoming::Copy(_) | Incoming::Skipped { own: true, .. } => return None,
-        Incoming::Notice(notice) => format!("  ({})", output::format_notice(notice)),
+        Incoming::Notice(notice) => format!("  ({})", message_output::format_notice(notice)),
         Incoming::Skipped { first, .. } => {
-            format!("  ({})", output::format_skipped(*first, incoming.cursor()))
+            format!(
+                "  ({})",
+                message_output::format_skipped(*first, incoming.cursor())
+            )
         }
         Incoming::Missing { first, last, .. } => {
             format!("  (shown by another session: {first} to {last})")

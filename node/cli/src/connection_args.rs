@@ -7,7 +7,7 @@ use std::{env, fs};
 use phonenumber::Mode;
 use roost_admin_client::Admin;
 use roost_base::app_ids;
-use roost_base::types::{UserId, validate_device_name};
+use roost_base::ids::{UserId, validate_device_name};
 use roost_client::{AccountClient, Accounts, Credentials, Options, Trust};
 use roost_server::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
 
@@ -50,15 +50,18 @@ pub(crate) struct ServerArgs {
 impl ServerArgs {
     /// Returns the servers to connect to and the certificates to trust.
     pub(crate) fn servers(&self) -> (Vec<String>, Trust) {
-        let explicit = self.server.iter().map(|server| server.trim().to_owned());
-        let mut servers: Vec<String> = explicit.filter(|server| !server.is_empty()).collect();
+        let explicit_servers = self.server.iter().map(|server| server.trim().to_owned());
+        let mut servers: Vec<String> = explicit_servers
+            .filter(|server| !server.is_empty())
+            .collect();
         let mut ca = self.ca.clone();
         if servers.is_empty() {
             servers = DEV_SERVERS.map(str::to_owned).to_vec();
             ca = ca.or_else(|| Some(PathBuf::from(DEV_CERTIFICATE)));
         }
         let all_local = servers.iter().all(|server| is_loopback(server));
-        // A file in an inaccessible directory may still exist, so that error does not disable TLS.
+        // A file in an inaccessible directory may still exist, so a permission error does not
+        // disable TLS.
         let is_missing = |file: &PathBuf| matches!(file.try_exists(), Ok(false));
         let Some(ca) = ca.filter(|file| !all_local || !is_missing(file)) else {
             return (servers, Trust::System);
@@ -166,9 +169,11 @@ impl AdminArgs {
                 ),
             )
         })?;
-        let listed = || fs::read_to_string(file.with_file_name(ADMIN_SERVERS_FILE)).ok();
+        let read_server_list = || fs::read_to_string(file.with_file_name(ADMIN_SERVERS_FILE)).ok();
         let servers = if server.server.is_empty() {
-            env::var("ROOST_ADMIN_SERVER").ok().or_else(listed)
+            env::var("ROOST_ADMIN_SERVER")
+                .ok()
+                .or_else(read_server_list)
         } else {
             Some(server.server.join(","))
         };

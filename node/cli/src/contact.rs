@@ -1,17 +1,18 @@
-//! `roost contact` and `roost profile`: an account's contacts and the profile they see.
+//! `roost contact` and `roost profile`: manage an account's contacts and the profile that other
+//! users see.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Subcommand;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::wire::accounts::{Profile, SetContactRequest};
 use roost_client::{Contact, Subscription};
 
 use crate::connection_args::{IdentityArgs, ServerArgs, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::sanitize;
+use crate::message_output::sanitize;
 
 /// Number of phone numbers per lookup request.
 const LOOKUP_BATCH_SIZE: usize = 1000;
@@ -113,8 +114,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             }
             let account = server.account_client(&by.who)?;
             for phones in phones.chunks(LOOKUP_BATCH_SIZE) {
-                for found in account.find_contacts(phones.to_vec()).await? {
-                    writeln!(out, "{}", found.user)?;
+                for found_contact in account.find_contacts(phones.to_vec()).await? {
+                    writeln!(out, "{}", found_contact.user)?;
                 }
             }
         }
@@ -182,9 +183,9 @@ fn format_profile(profile: &Profile) -> String {
     if profile.last_seen_ms == 0 {
         return line;
     }
-    let seen = UNIX_EPOCH.checked_add(Duration::from_millis(profile.last_seen_ms));
-    let seen = humantime::format_rfc3339_seconds(seen.unwrap_or(UNIX_EPOCH));
-    format!("{line}\tlast seen {seen}")
+    let last_seen = UNIX_EPOCH.checked_add(Duration::from_millis(profile.last_seen_ms));
+    let last_seen = humantime::format_rfc3339_seconds(last_seen.unwrap_or(UNIX_EPOCH));
+    format!("{line}\tlast seen {last_seen}")
 }
 
 /// Reads an avatar image and detects its MIME type.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use roost_base::config::{Token, Web};
 use roost_base::stderr;
-use roost_cluster::tls::development::SelfSigned;
+use roost_cluster::tls::self_signed::SelfSigned;
 use roost_local::{Cluster, Config, SinkEvent, SmsSink};
 use roost_server::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,7 @@ const DEFAULT_BASE_PORT: u16 = 7400;
 /// File that records the cluster's parameters. It also marks the directory as created by
 /// `roost dev`.
 const MANIFEST_FILE: &str = "dev.toml";
-/// Locked while a cluster is using the directory.
+/// Lock file that is held while a cluster is using the directory.
 const LOCK_FILE: &str = "dev.lock";
 const TOKEN_FILE: &str = "admin.token";
 const CERTIFICATE_FILE: &str = "tls.crt";
@@ -161,19 +161,19 @@ fn node_settings(args: &Args) -> Result<toml::Table, Failure> {
         let path = std::path::absolute(path).map_err(file_error(path))?;
         Ok(path.to_string_lossy().into_owned())
     };
-    let files = args.web.as_deref().map(absolute).transpose()?;
-    let keys = match &args.app_jwks {
+    let static_dir = args.web.as_deref().map(absolute).transpose()?;
+    let jwks = match &args.app_jwks {
         Some(file) if !file.contains("://") => absolute(Path::new(file))?,
         url => url.clone().unwrap_or_default(),
     };
-    let (files, origins) = (files.unwrap_or_default(), args.origins.clone());
+    let (static_dir, origins) = (static_dir.unwrap_or_default(), args.origins.clone());
     Ok(toml::toml! {
         [web]
-        static_dir = files
+        static_dir = static_dir
         origins = origins
 
         [app]
-        jwks = keys
+        jwks = jwks
         private_hosts = ["127.0.0.1", "::1", "localhost"]
     })
 }
@@ -184,12 +184,16 @@ async fn print_notifications(mut sms_sink: SmsSink) {
     let mut out = tokio::io::stdout();
     loop {
         let line = match sms_sink.next_event().await {
-            SinkEvent::Sms(text) => format!("SMS to {}: {}", text.to, text.text),
-            SinkEvent::Push(wake) => {
-                let reason = if wake.urgent { "a call" } else { "a message" };
+            SinkEvent::Sms(sms) => format!("SMS to {}: {}", sms.to, sms.text),
+            SinkEvent::Push(notification) => {
+                let reason = if notification.urgent {
+                    "a call"
+                } else {
+                    "a message"
+                };
                 format!(
                     "push notification to {} of {} for {reason}",
-                    wake.token, wake.user
+                    notification.token, notification.user
                 )
             }
         };
@@ -242,13 +246,13 @@ fn any_running(cluster: &mut Cluster) -> bool {
 
 fn report_exit(args: &Args, cluster: &Cluster, k: u16, status: ExitStatus) {
     let log = cluster.node(k).log_file();
-    let next = if args.respawn {
+    let restart_note = if args.respawn {
         "it will be restarted"
     } else {
         "it will not be restarted (see --respawn)"
     };
     stderr::write_line(&format!(
-        "node-{k} has ended ({status}); {next}; its log is {}",
+        "node-{k} has ended ({status}); {restart_note}; its log is {}",
         log.display()
     ));
 }
@@ -271,23 +275,23 @@ fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Resu
         )?;
     }
     let urls = cluster.client_urls();
-    let first = urls.first().map(String::as_str).unwrap_or_default();
+    let first_url = urls.first().map(String::as_str).unwrap_or_default();
     let is_default_dir = args.data_dir == Path::new(DEFAULT_DATA_DIR);
-    let mut admin = String::new();
+    let mut admin_flags = String::new();
     if !is_default_dir {
         let token = args.data_dir.join(TOKEN_FILE);
-        admin += &format!(" --admin-token {}", token.display());
+        admin_flags += &format!(" --admin-token {}", token.display());
     }
-    let mut ca = String::new();
+    let mut ca_flag = String::new();
     if args.tls {
-        ca = format!(" --ca {}", args.data_dir.join(CERTIFICATE_FILE).display());
+        ca_flag = format!(" --ca {}", args.data_dir.join(CERTIFICATE_FILE).display());
     }
-    let server = if args.base_port != DEFAULT_BASE_PORT {
-        format!(" --server {first}{ca}")
+    let server_flags = if args.base_port != DEFAULT_BASE_PORT {
+        format!(" --server {first_url}{ca_flag}")
     } else if is_default_dir {
         String::new()
     } else {
-        ca
+        ca_flag
     };
     if args.web.is_some() || Web::default().directory().is_some() {
         // Browsers keep separate storage for each origin.
@@ -303,11 +307,11 @@ fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Resu
     writeln!(
         out,
         "\nIn another terminal, in this directory (the PINs appear here):\n\
-         \x20 roost register +4915100000001 --device phone{server}\n\
-         \x20 roost register +4915100000002 --device phone{server}\n\
-         \x20 roost send --as +4915100000001 --to +4915100000002 \"Good morning\"{server}\n\
-         \x20 roost listen --as +4915100000002 --count 1{server}\n\
-         \x20 roost status{admin}\n\
+         \x20 roost register +4915100000001 --device phone{server_flags}\n\
+         \x20 roost register +4915100000002 --device phone{server_flags}\n\
+         \x20 roost send --as +4915100000001 --to +4915100000002 \"Good morning\"{server_flags}\n\
+         \x20 roost listen --as +4915100000002 --count 1{server_flags}\n\
+         \x20 roost status{admin_flags}\n\
          Ctrl-C stops the cluster; the next run continues with its data."
     )?;
     out.flush()
@@ -345,11 +349,11 @@ fn clear_data_dir(dir: &Path) -> Result<(), Failure> {
         .map(|entry| entry.map(|entry| entry.path()))
         .collect::<io::Result<_>>()
         .map_err(file_error(dir))?;
-    let others: Vec<&PathBuf> = paths
+    let data_paths: Vec<&PathBuf> = paths
         .iter()
         .filter(|path| !path.ends_with(LOCK_FILE))
         .collect();
-    if !others.is_empty() && !dir.join(MANIFEST_FILE).exists() {
+    if !data_paths.is_empty() && !dir.join(MANIFEST_FILE).exists() {
         return Err(Failure::usage(format!(
             "{} was not created by `roost dev`, so --fresh will not delete it: choose another \
              --data-dir",
@@ -357,7 +361,7 @@ fn clear_data_dir(dir: &Path) -> Result<(), Failure> {
         )));
     }
     // Delete the manifest last, so that the directory can still be cleared after an interruption.
-    let (manifests, rest): (Vec<&PathBuf>, Vec<&PathBuf>) = others
+    let (manifests, rest): (Vec<&PathBuf>, Vec<&PathBuf>) = data_paths
         .into_iter()
         .partition(|path| path.ends_with(MANIFEST_FILE));
     for path in rest.into_iter().chain(manifests) {
@@ -421,18 +425,18 @@ fn write_manifest(path: &Path, manifest: Manifest) -> Result<Manifest, Failure> 
     Ok(manifest)
 }
 
-/// Generates the client-facing certificate unless it already exists. Without TLS, deletes it
-/// instead, because other commands use TLS whenever they find it. Returns whether a certificate
-/// exists.
+/// With TLS, generates the client-facing certificate unless it already exists. Without TLS, deletes
+/// the certificate, because other commands use TLS whenever they find one. Returns whether a
+/// certificate exists.
 fn prepare_certificate(dir: &Path, use_tls: bool) -> Result<bool, Failure> {
     let (certificate, key) = (dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
     match (use_tls, certificate.exists()) {
         (true, false) => {
-            let created = SelfSigned::generate().map_err(|error| {
+            let self_signed = SelfSigned::generate().map_err(|error| {
                 Failure::internal(format!("cannot generate a certificate: {error}"))
             })?;
-            write_atomically(&key, created.key.as_bytes(), 0o600)?;
-            write_atomically(&certificate, created.certificate.as_bytes(), 0o644)?;
+            write_atomically(&key, self_signed.key.as_bytes(), 0o600)?;
+            write_atomically(&certificate, self_signed.certificate.as_bytes(), 0o644)?;
         }
         (false, true) => fs::remove_file(&certificate).map_err(file_error(&certificate))?,
         _ => {}
@@ -446,10 +450,10 @@ async fn sync_admin_token(node_tokens: &[PathBuf], dir: &Path) -> Result<(), Fai
     let modified_at = |file: &&PathBuf| file.metadata().and_then(|file| file.modified()).ok();
     loop {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let newer = node_tokens
+        let newer_file = node_tokens
             .iter()
             .find(|file| modified_at(file) > modified_at(&&local_token));
-        if let Some(token) = newer.and_then(|file| fs::read_to_string(file).ok()) {
+        if let Some(token) = newer_file.and_then(|file| fs::read_to_string(file).ok()) {
             write_token(&local_token, token.trim())?;
         }
     }
@@ -493,8 +497,8 @@ impl From<roost_local::Error> for Failure {
             }
             Error::Exited { ref log, .. } | Error::NotReady { ref log, .. } => {
                 let text = error.to_string();
-                let option = text.split("; the end of").next().unwrap_or(&text);
-                Self::internal(format!("{option}; see {} for details", log.display()))
+                let summary = text.split("; tail of").next().unwrap_or(&text);
+                Self::internal(format!("{summary}; see {} for details", log.display()))
             }
             _ => Self::internal(error.to_string()),
         }
@@ -521,12 +525,12 @@ mod tests {
             load_or_create_manifest(dir.path(), Some(1), Some(16)).unwrap(),
             created
         );
-        let more = load_or_create_manifest(dir.path(), Some(3), None).unwrap();
-        assert_eq!(more.nodes, 3);
+        let grown_manifest = load_or_create_manifest(dir.path(), Some(3), None).unwrap();
+        assert_eq!(grown_manifest.nodes, 3);
         for (nodes, shards) in [(Some(1), None), (None, Some(64))] {
-            let rejected = load_or_create_manifest(dir.path(), nodes, shards).unwrap_err();
-            assert_eq!(rejected.exit(), Exit::Usage);
-            assert!(rejected.to_string().contains("--fresh"), "{rejected}");
+            let failure = load_or_create_manifest(dir.path(), nodes, shards).unwrap_err();
+            assert_eq!(failure.exit(), Exit::Usage);
+            assert!(failure.to_string().contains("--fresh"), "{failure}");
         }
     }
 

@@ -7,13 +7,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Subcommand;
 use qrcode::QrCode;
 use qrcode::render::unicode::Dense1x2;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::wire::accounts::{AccountDevice, PushService};
 use roost_client::{Credentials, NewDevice};
 
 use crate::connection_args::{Identity, IdentityArgs, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::sanitize;
+use crate::message_output::sanitize;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -62,7 +62,8 @@ are still queued, and all later ones.")]
         /// The push service, or `off`.
         #[arg(value_enum)]
         service: Push,
-        /// The device's token at the push service. For a webhook, any value.
+        /// The token that the push service issued for the device. For a webhook, any value is
+        /// accepted.
         #[arg(value_name = "TOKEN", default_value = "", hide_default_value = true)]
         token: String,
     },
@@ -189,9 +190,9 @@ async fn list(identity: &Identity, server: &ServerArgs) -> Result<(), Failure> {
 }
 
 pub(crate) fn format_device(device: &AccountDevice) -> String {
-    let seen = UNIX_EPOCH + DAY * device.last_seen_day;
-    let seen = humantime::format_rfc3339_seconds(seen).to_string();
-    let date = seen.split('T').next().unwrap_or_default();
+    let last_seen = UNIX_EPOCH + DAY * device.last_seen_day;
+    let last_seen = humantime::format_rfc3339_seconds(last_seen).to_string();
+    let date = last_seen.split('T').next().unwrap_or_default();
     let mut line = format!("{}  last connected {date}", sanitize(&device.name));
     if device.has_password {
         line += "  with a password";
@@ -203,9 +204,9 @@ pub(crate) fn format_device(device: &AccountDevice) -> String {
 }
 
 async fn print_link_code(identity: &Identity, server: &ServerArgs) -> Result<(), Failure> {
-    let created = server.account_client(identity)?.create_link_code().await?;
-    let link = format!("{}/{}", identity.user, created.code);
-    let valid = humantime::format_duration(Duration::from_millis(created.valid_ms));
+    let link_code = server.account_client(identity)?.create_link_code().await?;
+    let link = format!("{}/{}", identity.user, link_code.code);
+    let validity = humantime::format_duration(Duration::from_millis(link_code.valid_ms));
     let mut out = std::io::stdout().lock();
     if out.is_terminal() {
         writeln!(out, "{}", render_qr_code(&link)?)?;
@@ -213,7 +214,8 @@ async fn print_link_code(identity: &Identity, server: &ServerArgs) -> Result<(),
     writeln!(out, "{link}")?;
     let options = server.format_flags();
     eprintln!(
-        "run this on the new device within {valid}: roost device link {link} --device NAME{options}"
+        "run this on the new device within {validity}: roost device link {link} --device \
+         NAME{options}"
     );
     Ok(())
 }
@@ -238,9 +240,9 @@ fn render_qr_code(text: &str) -> Result<String, Failure> {
 async fn link_device(link: &Link, device: &str, server: &ServerArgs) -> Result<(), Failure> {
     let (dir, user) = (server.credentials_dir()?, link.user.as_str());
     let accounts = server.accounts()?;
-    let new = NewDevice::begin(&dir, user, device)?;
-    let added = accounts.link_device(&link.code, &new).await?;
-    let (_, path) = new.finish(added.device)?;
+    let new_device = NewDevice::begin(&dir, user, device)?;
+    let registration = accounts.link_device(&link.code, &new_device).await?;
+    let (_, path) = new_device.finish(registration.device)?;
     let path = path.display();
     writeln!(
         std::io::stdout(),
@@ -258,7 +260,7 @@ async fn rename(
     let (dir, user) = (server.credentials_dir()?, identity.user.as_str());
     let account = server.account_client(identity)?;
     account.rename_device(name, new_name).await?;
-    // The renamed device may be this one, or also have its credentials on this host.
+    // If the renamed device has credentials on this host, rename them too.
     if name != new_name && Credentials::path(&dir, user, name)?.exists() {
         let mut credentials = Credentials::load(&dir, user, Some(name))?;
         new_name.clone_into(&mut credentials.device_name);

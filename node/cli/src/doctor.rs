@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use roost_base::config::Config;
 use roost_cluster::rocks::disk_space;
-use roost_cluster::tls::public::ExpiryWarning;
+use roost_cluster::tls::public_certificate::ExpiryWarning;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
@@ -42,7 +42,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    Good,
+    Ok,
     Warning,
     Fault,
 }
@@ -64,7 +64,7 @@ fn finding(verdict: Verdict, subject: &'static str, text: impl Into<String>) -> 
 
 pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     let config = args.settings.load()?;
-    let running = is_node_running(&config).await;
+    let is_running = is_node_running(&config).await;
     let mut findings = vec![
         check_cpu(),
         check_open_files(&config),
@@ -73,8 +73,8 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         check_time_sync(),
     ];
     findings.extend(check_startup(&config, SystemTime::now()).await);
-    findings.push(if running {
-        finding(Verdict::Good, "node", "running with this config")
+    findings.push(if is_running {
+        finding(Verdict::Ok, "node", "running with this config")
     } else {
         check_ports(&config)
     });
@@ -87,14 +87,18 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     } in &findings
     {
         let verdict = match verdict {
-            Verdict::Good => "ok     ",
+            Verdict::Ok => "ok     ",
             Verdict::Warning => "warning",
             Verdict::Fault => "FAULT  ",
         };
         writeln!(out, "{verdict}  {subject}: {text}")?;
     }
-    let faults = findings.iter().any(|found| found.verdict == Verdict::Fault);
-    Ok(if faults { Exit::Rejected } else { Exit::Done })
+    let has_faults = findings.iter().any(|item| item.verdict == Verdict::Fault);
+    Ok(if has_faults {
+        Exit::Rejected
+    } else {
+        Exit::Done
+    })
 }
 
 async fn is_node_running(config: &Config) -> bool {
@@ -106,7 +110,7 @@ async fn is_node_running(config: &Config) -> bool {
 
 fn check_cpu() -> Finding {
     match roost_server::node::check_cpu_features() {
-        Ok(()) => finding(Verdict::Good, "CPU", "supports the required instructions"),
+        Ok(()) => finding(Verdict::Ok, "CPU", "supports the required instructions"),
         Err(error) => finding(Verdict::Fault, "CPU", error.to_string()),
     }
 }
@@ -130,7 +134,7 @@ fn check_open_files(config: &Config) -> Finding {
             ),
         ),
         limit => finding(
-            Verdict::Good,
+            Verdict::Ok,
             "open files",
             limit.map_or_else(
                 || "no limit".to_owned(),
@@ -152,18 +156,20 @@ fn check_disk_space(config: &Config) -> Finding {
     let reserve = u64::from(config.storage.disk_reserve_percent);
     match disk_space(nearest_existing_dir(&config.data_dir)) {
         Ok(space) => {
-            let free = space.available_bytes.saturating_mul(100) / space.total_bytes.max(1);
-            let text = format!("{free}% of {} MiB free", space.total_bytes >> 20);
-            match free {
-                free if free < reserve => finding(
+            let free_percent = space.available_bytes.saturating_mul(100) / space.total_bytes.max(1);
+            let text = format!("{free_percent}% of {} MiB free", space.total_bytes >> 20);
+            match free_percent {
+                free_percent if free_percent < reserve => finding(
                     Verdict::Fault,
                     "disk space",
                     format!(
                         "{text}; the node rejects messages below {reserve}%: free up some space"
                     ),
                 ),
-                free if free < 2 * reserve => finding(Verdict::Warning, "disk space", text),
-                _ => finding(Verdict::Good, "disk space", text),
+                free_percent if free_percent < 2 * reserve => {
+                    finding(Verdict::Warning, "disk space", text)
+                }
+                _ => finding(Verdict::Ok, "disk space", text),
             }
         }
         Err(error) => finding(Verdict::Fault, "disk space", error.to_string()),
@@ -174,10 +180,10 @@ fn check_sync_latency(data_dir: &Path) -> Finding {
     let subject = "disk syncs";
     let (sender, receiver) = mpsc::channel();
     let directory = nearest_existing_dir(data_dir).to_path_buf();
-    // Use a separate thread, because a hung disk may block it forever.
+    // Use a separate thread, because a sync on a hung disk may block forever.
     std::thread::spawn(move || sender.send(measure_syncs(&directory)));
-    let mut times = match receiver.recv_timeout(SYNC_TIMEOUT) {
-        Ok(Ok(times)) => times,
+    let mut latencies = match receiver.recv_timeout(SYNC_TIMEOUT) {
+        Ok(Ok(latencies)) => latencies,
         Err(_) => {
             let text = format!(
                 "{SYNC_SAMPLES} syncs did not finish within {SYNC_TIMEOUT:?}: the disk is \
@@ -190,8 +196,11 @@ fn check_sync_latency(data_dir: &Path) -> Finding {
             return finding(Verdict::Fault, subject, text);
         }
     };
-    times.sort_unstable();
-    let (median, slowest) = (times[times.len() / 2], times[times.len() - 1]);
+    latencies.sort_unstable();
+    let (median, slowest) = (
+        latencies[latencies.len() / 2],
+        latencies[latencies.len() - 1],
+    );
     let text = format!("median {median:.1?}, slowest {slowest:.1?}");
     if median > SYNC_WARNING_THRESHOLD {
         finding(
@@ -200,7 +209,7 @@ fn check_sync_latency(data_dir: &Path) -> Finding {
             format!("{text}; every accepted message waits for a sync: use a faster disk"),
         )
     } else {
-        finding(Verdict::Good, subject, text)
+        finding(Verdict::Ok, subject, text)
     }
 }
 
@@ -223,7 +232,7 @@ struct ScratchFile(PathBuf);
 
 impl Drop for ScratchFile {
     fn drop(&mut self) {
-        // Ignore errors: nothing can be done here, and the file name identifies a leftover.
+        // Ignore errors: nothing can be done here, and a leftover file is recognizable by its name.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -237,11 +246,7 @@ fn check_time_sync() -> Finding {
         "/var/lib/ntp",
     ];
     if markers.iter().any(|marker| Path::new(marker).exists()) {
-        finding(
-            Verdict::Good,
-            "clock",
-            "found a time synchronization service",
-        )
+        finding(Verdict::Ok, "clock", "found a time synchronization service")
     } else {
         finding(
             Verdict::Warning,
@@ -254,7 +259,7 @@ fn check_time_sync() -> Finding {
 
 fn check_ports(config: &Config) -> Finding {
     match roost_server::node::check_ports(config) {
-        Ok(()) => finding(Verdict::Good, "ports", "all available"),
+        Ok(()) => finding(Verdict::Ok, "ports", "all available"),
         Err(error) => finding(Verdict::Fault, "ports", format!("{error:#}")),
     }
 }
@@ -265,29 +270,29 @@ async fn check_startup(config: &Config, now: SystemTime) -> Vec<Finding> {
         Ok(resources) => resources,
         Err(error) => return vec![finding(Verdict::Fault, "startup", format!("{error:#}"))],
     };
-    let usable = "the configured certificate, keys and secrets can be loaded";
+    let startup = "the configured certificate, keys and secrets can be loaded";
     let expiry = resources.certificate.map(|certificate| {
         let (verdict, text) = match certificate.check_expiry(now) {
-            Ok(()) => (Verdict::Good, "does not expire soon".to_owned()),
+            Ok(()) => (Verdict::Ok, "does not expire soon".to_owned()),
             Err(soon @ ExpiryWarning::Soon(_)) => (Verdict::Warning, soon.to_string()),
             Err(expired @ ExpiryWarning::Expired(_)) => (Verdict::Fault, expired.to_string()),
         };
         finding(verdict, "certificate", text)
     });
-    let usable = finding(Verdict::Good, "startup", usable);
-    [usable].into_iter().chain(expiry).collect()
+    let startup = finding(Verdict::Ok, "startup", startup);
+    [startup].into_iter().chain(expiry).collect()
 }
 
 /// Checks the other initial nodes. An unresolvable name is a fault, because the cluster cannot
 /// bootstrap. A node that is not listening is only a warning, because it may not have started yet.
 async fn check_peers(config: &Config) -> Vec<Finding> {
     let own_address = config.advertised_peer();
-    let others = config
+    let peers = config
         .cluster
         .initial_nodes
         .iter()
         .filter(|node| **node != own_address);
-    let found = others.map(async |node| {
+    let probes = peers.map(async |node| {
         let subject = "cluster.initial_nodes";
         match timeout(PROBE_TIMEOUT, lookup_host(node)).await {
             Ok(Ok(_)) => {}
@@ -301,7 +306,7 @@ async fn check_peers(config: &Config) -> Vec<Finding> {
             }
         }
         match timeout(PROBE_TIMEOUT, TcpStream::connect(node)).await {
-            Ok(Ok(_)) => finding(Verdict::Good, subject, format!("{node} is listening")),
+            Ok(Ok(_)) => finding(Verdict::Ok, subject, format!("{node} is listening")),
             Ok(Err(error)) => finding(
                 Verdict::Warning,
                 subject,
@@ -314,19 +319,19 @@ async fn check_peers(config: &Config) -> Vec<Finding> {
             ),
         }
     });
-    futures::future::join_all(found).await
+    futures::future::join_all(probes).await
 }
 
 #[cfg(test)]
 mod tests {
-    use roost_cluster::tls::development::SelfSigned;
+    use roost_cluster::tls::self_signed::SelfSigned;
 
     use super::*;
 
     async fn faults(config: &Config, now: SystemTime) -> String {
         let findings = check_startup(config, now).await.into_iter();
-        let faults = findings.filter(|found| found.verdict == Verdict::Fault);
-        faults.map(|found| found.text).collect()
+        let faults = findings.filter(|item| item.verdict == Verdict::Fault);
+        faults.map(|item| item.text).collect()
     }
 
     #[tokio::test]
@@ -367,9 +372,9 @@ mod tests {
         let mut config = Config::default();
         config.listen.client.set_port(0);
         config.listen.web = listener.local_addr()?;
-        let found = check_ports(&config);
-        assert_eq!(found.verdict, Verdict::Fault);
-        assert!(found.text.contains("listen.web"), "{found:?}");
+        let result = check_ports(&config);
+        assert_eq!(result.verdict, Verdict::Fault);
+        assert!(result.text.contains("listen.web"), "{result:?}");
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use clap::{Subcommand, ValueEnum};
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::role_name;
 use roost_client::wire::accounts::{ChangeGroupRequest, Group, GroupAvatar};
 use roost_client::wire::v1::{GroupMember, GroupRole};
@@ -12,7 +12,7 @@ use roost_client::wire::v1::{GroupMember, GroupRole};
 use crate::connection_args::{IdentityArgs, ServerArgs, parse_user};
 use crate::contact::read_avatar;
 use crate::exit_code::{Exit, Failure};
-use crate::output::sanitize;
+use crate::message_output::sanitize;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -16,15 +16,15 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::connection_args::{Identity, ServerArgs, parse_duration};
 use crate::exit_code::{Exit, Failure};
-use crate::output;
+use crate::message_output;
 use crate::signals::ShutdownSignal;
 
 /// Maximum number of entries to print before flushing and acknowledging.
 const BATCH_MAX: usize = 256;
 /// Timeout for the final acknowledgement and read marks.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Window requested with `--no-ack`, where no entries arrive beyond the window. It is larger than
-/// any server grants, so the server's own limit applies.
+/// Window size requested with `--no-ack`. Without acknowledgments, delivery stops once the window
+/// is full, so this is larger than any server grants and only the server's own limit applies.
 const PEEK_ENTRIES_MAX: u32 = 65_536;
 
 #[derive(Debug, clap::Args)]
@@ -90,9 +90,9 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let client = Client::connect(options)?;
     let (mut entries, mut receipts) = (client.entries(), client.receipts());
     let mut reads = FuturesUnordered::new();
-    let mut printed = PrintState::default();
+    let mut print_state = PrintState::default();
     let mut timed_out = false;
-    while args.count.is_none_or(|count| printed.messages < count) {
+    while args.count.is_none_or(|count| print_state.messages < count) {
         tokio::select! {
             biased;
             () = stop.wait() => break,
@@ -101,8 +101,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 break;
             }
             Some(incoming) = entries.next() => {
-                print_batch(&args, &mut entries, incoming, &mut printed)?;
-                let files = std::mem::take(&mut printed.files);
+                print_batch(&args, &mut entries, incoming, &mut print_state)?;
+                let files = std::mem::take(&mut print_state.files);
                 if let Some(directory) = &args.save {
                     tokio::select! {
                         saved = save_files(&args, server, directory, files) => saved?,
@@ -110,10 +110,10 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                         () = stop.wait() => return Ok(Exit::Done),
                     }
                 }
-                if let Some(cursor) = printed.up_to.filter(|_| !args.no_ack) {
+                if let Some(cursor) = print_state.up_to.filter(|_| !args.no_ack) {
                     client.ack(cursor);
                 }
-                for (from, cursor) in printed.sources.drain(..).filter(|_| args.read) {
+                for (from, cursor) in print_state.sources.drain(..).filter(|_| args.read) {
                     reads.push(client.mark_read(from, cursor));
                 }
             }
@@ -123,7 +123,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         }
     }
     let flush = async {
-        if let Some(cursor) = printed.up_to.filter(|_| !args.no_ack) {
+        if let Some(cursor) = print_state.up_to.filter(|_| !args.no_ack) {
             client.acked(cursor).await?;
         }
         while let Some(marked) = reads.next().await {
@@ -144,7 +144,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     drop(reads);
     let connection_state = client.connection_state();
     client.close().await;
-    finish(&args, timed_out, printed.messages, connection_state)
+    finish(&args, timed_out, print_state.messages, connection_state)
 }
 
 /// Downloads the files. A file that no longer exists is reported and skipped.
@@ -156,15 +156,18 @@ async fn save_files(
 ) -> Result<(), Failure> {
     for (from, file) in files {
         let account = server.account_client(&args.receiver)?;
-        let progress = output::Progress::new("downloaded");
+        let progress = message_output::Progress::new("downloaded");
         let download = account.download(&from, &file, directory, |done, total| {
             progress.update(done, total)
         });
         match download.await {
-            Ok(path) => eprintln!("saved {}", output::sanitize(&path.to_string_lossy())),
+            Ok(path) => eprintln!(
+                "saved {}",
+                message_output::sanitize(&path.to_string_lossy())
+            ),
             // A retry would fail the same way.
             Err(Error::Rejected(rejection)) if !rejection.retryable => {
-                let name = output::sanitize(&file.name);
+                let name = message_output::sanitize(&file.name);
                 eprintln!("failed to save {name}: {rejection}");
             }
             Err(error) => return Err(error.into()),
@@ -193,13 +196,13 @@ fn finish(
     }
 }
 
-/// Prints `first` and any entries that have already arrived, then flushes. Updates `printed` with
-/// the cursor to acknowledge.
+/// Prints `first` and any entries that have already arrived, then flushes. Updates `print_state`
+/// with the cursor to acknowledge.
 fn print_batch(
     args: &Args,
     entries: &mut Entries,
     first: Incoming,
-    printed: &mut PrintState,
+    print_state: &mut PrintState,
 ) -> std::io::Result<()> {
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     let mut next = Some(first);
@@ -207,8 +210,11 @@ fn print_batch(
         let Some(incoming) = next.take() else {
             break;
         };
-        printed.print(args, &incoming, &mut out)?;
-        if args.count.is_some_and(|count| printed.messages >= count) {
+        print_state.print(args, &incoming, &mut out)?;
+        if args
+            .count
+            .is_some_and(|count| print_state.messages >= count)
+        {
             break;
         }
         next = entries.next().now_or_never().flatten();
@@ -216,7 +222,7 @@ fn print_batch(
     if let Some(incoming) = next {
         // This entry was already taken from the stream, so it must be printed even though the batch
         // is full.
-        printed.print(args, &incoming, &mut out)?;
+        print_state.print(args, &incoming, &mut out)?;
     }
     out.flush()
 }
@@ -231,7 +237,11 @@ impl PrintState {
         let cursor = incoming.cursor();
         match incoming {
             Incoming::Delivery(delivery) => {
-                writeln!(out, "{}", output::format_delivery(delivery, args.json))?;
+                writeln!(
+                    out,
+                    "{}",
+                    message_output::format_delivery(delivery, args.json)
+                )?;
                 self.messages += 1;
                 self.record_file(&delivery.envelope);
                 let source = MessageSource::from(&delivery.envelope);
@@ -240,18 +250,18 @@ impl PrintState {
                 self.sources.push((source, cursor));
             }
             Incoming::Copy(copy) => {
-                writeln!(out, "{}", output::format_delivery(copy, args.json))?;
+                writeln!(out, "{}", message_output::format_delivery(copy, args.json))?;
                 self.record_file(&copy.envelope);
             }
-            Incoming::Notice(notice) => eprintln!("{}", output::format_notice(notice)),
+            Incoming::Notice(notice) => eprintln!("{}", message_output::format_notice(notice)),
             Incoming::Skipped { own: true, .. } => {}
             Incoming::Skipped { first, .. } => {
-                eprintln!("{}", output::format_skipped(*first, cursor));
+                eprintln!("{}", message_output::format_skipped(*first, cursor));
             }
             Incoming::Missing { first, .. } => {
                 eprintln!(
                     "{}",
-                    output::format_range("acknowledged by another session", *first, cursor)
+                    message_output::format_range("acknowledged by another session", *first, cursor)
                 );
             }
         }
@@ -279,7 +289,11 @@ fn print_receipt(
         }
     };
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{}", output::format_receipt(&receipt, args.json))?;
+    writeln!(
+        out,
+        "{}",
+        message_output::format_receipt(&receipt, args.json)
+    )?;
     out.flush()?;
     if !args.no_ack {
         client.ack_receipts(receipt.revision);

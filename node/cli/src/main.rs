@@ -19,9 +19,9 @@ mod doctor;
 mod exit_code;
 mod group;
 mod listen;
+mod message_output;
 mod node;
 mod node_admin;
-mod output;
 mod register;
 mod registration_lock;
 mod send;
@@ -222,8 +222,8 @@ fn worker_threads() -> usize {
         .map_or(WORKERS_MIN, |cores| WORKERS_MIN.max(2 * cores.get()))
 }
 
-/// Prints the help or version if requested, or the help if no command was given. Anything else is
-/// printed as a one-line usage error.
+/// Prints the help or version if requested, or the help if no command was given. Any other parse
+/// error is printed as a one-line usage error.
 fn report_parse_error(error: &clap::Error) -> ExitCode {
     if error.use_stderr() && error.kind() != ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         eprintln!("roost: {}", Failure::usage(format_usage_error(error)));

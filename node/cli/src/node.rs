@@ -78,8 +78,8 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     }
 }
 
-/// Maps a startup error to an exit code. An address that cannot be bound and settings that do not
-/// match the cluster are configuration errors.
+/// Maps a startup error to an exit code. Bind failures and settings that do not match the cluster
+/// count as configuration errors.
 fn exit_for_error(error: &anyhow::Error) -> Exit {
     let bind_errors = [ErrorKind::AddrInUse, ErrorKind::AddrNotAvailable];
     let kinds = error.chain().filter_map(|cause| cause.downcast_ref());

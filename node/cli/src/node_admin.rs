@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use roost_admin_client::{Admin, AdminError};
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::admin::{Node, ShardLoss, StatusResponse};
 use roost_proto::storage::NodeState;
 use serde_json::json;
@@ -38,11 +38,11 @@ pub(crate) enum Action {
     Remove {
         #[command(flatten)]
         node: NodeArgs,
-        /// The node's disk is permanently lost. Its replicas are rebuilt from the others, and the
-        /// disk is never admitted again.
+        /// Declare the node's disk permanently lost. Its replicas are rebuilt from other nodes, and
+        /// the disk can never rejoin the cluster.
         #[arg(long)]
         lost: bool,
-        /// Show what each shard would lose with this disk, without changing anything.
+        /// Show what each shard would lose if this disk were lost, without changing anything.
         #[arg(long, requires = "lost")]
         dry_run: bool,
     },
@@ -108,7 +108,7 @@ async fn list(as_json: bool, admin: &Admin) -> Result<Exit, Failure> {
             let usage = ReplicaCounts::for_node(&status, node);
             let line = json!({
                 "name": node.name, "id": node.id, "address": node.address, "zone": node.zone, "state": state_name(node),
-                "ready": node.ready, "replicas": usage.replicas, "leaders": usage.leaders, "arriving": usage.arriving,
+                "ready": node.ready, "replicas": usage.replicas, "leaders": usage.leaders, "arriving": usage.incoming,
                 "blocked_reason": node.blocked_reason, "waits_for": node.waits_for,
             });
             writeln!(out, "{line}")?;
@@ -134,7 +134,7 @@ pub(crate) fn format_table(status: &StatusResponse) -> String {
         } else {
             format!("{}, not ready", state_name(node))
         };
-        let counts = [usage.replicas, usage.leaders, usage.arriving].map(|count| count.to_string());
+        let counts = [usage.replicas, usage.leaders, usage.incoming].map(|count| count.to_string());
         let [replicas, leaders, arriving] = counts;
         [
             node.name.clone(),
@@ -189,7 +189,7 @@ struct ReplicaCounts {
     replicas: usize,
     leaders: usize,
     /// Replicas being moved to the node or replaced on it.
-    arriving: usize,
+    incoming: usize,
 }
 
 impl ReplicaCounts {
@@ -202,7 +202,7 @@ impl ReplicaCounts {
                 .iter()
                 .filter(|shard| shard.leader == node.id)
                 .count(),
-            arriving: status
+            incoming: status
                 .moves
                 .iter()
                 .filter(|replica_move| replica_move.node == node.id)

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::stream::StreamExt as _;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::wire::accounts::SetContactRequest;
 use roost_client::{AttachOptions, Client, Code, Credentials, Error, Incoming, Kind, NewDevice};
 use tokio::time::{Instant, timeout_at};
@@ -54,8 +54,8 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     let dir = server.credentials_dir()?;
-    if let Some(old) = &args.from {
-        return change_number(&args, old, &dir, server).await;
+    if let Some(old_identity) = &args.from {
+        return change_number(&args, old_identity, &dir, server).await;
     }
     let credentials = sign_up(&args, &dir, server, &mut Prompter::new()).await?;
     print_next_steps(&credentials, &dir, server)?;
@@ -71,13 +71,16 @@ async fn sign_up(
     let accounts = server.accounts()?;
     // Fail before an SMS is sent if the device already has credentials.
     NewDevice::begin(dir, args.phone.as_str(), &args.device)?;
-    let sent = accounts.request_pin(args.phone.as_str()).await?;
-    let new_device = NewDevice::begin(dir, &sent.user, &args.device)?;
+    let sent_pin = accounts.request_pin(args.phone.as_str()).await?;
+    let new_device = NewDevice::begin(dir, &sent_pin.user, &args.device)?;
     let mut lock = args.lock.clone();
-    let mut pin = prompt_for_pin(prompter, &format!("PIN sent to {}", sent.user)).await?;
+    let mut pin = prompt_for_pin(prompter, &format!("PIN sent to {}", sent_pin.user)).await?;
     loop {
-        let error = match accounts.verify_pin(&sent, &pin, &lock, &new_device).await {
-            Ok(added) => return Ok(new_device.finish(added.device)?.0),
+        let error = match accounts
+            .verify_pin(&sent_pin, &pin, &lock, &new_device)
+            .await
+        {
+            Ok(registration) => return Ok(new_device.finish(registration.device)?.0),
             Err(error) => error,
         };
         match &error {
@@ -126,37 +129,37 @@ fn print_next_steps(
 /// so an interrupted change can be resumed.
 async fn change_number(
     args: &Args,
-    old: &Identity,
+    old_identity: &Identity,
     dir: &Path,
     server: &ServerArgs,
 ) -> Result<Exit, Failure> {
-    let new = &args.phone;
-    if old.user == *new {
+    let new_phone = &args.phone;
+    if old_identity.user == *new_phone {
         return Err(Failure::usage("the old and new numbers are the same"));
     }
-    let old_account = server.account_client(old)?;
-    let is_registered = Credentials::path(dir, new.as_str(), &args.device)?.exists();
+    let old_account = server.account_client(old_identity)?;
+    let is_registered = Credentials::path(dir, new_phone.as_str(), &args.device)?.exists();
     let blocked = match old_account.list_blocked().await {
         // A previous run was interrupted after deleting the old account.
         Err(Error::Unauthenticated(_)) if is_registered => {
-            Credentials::remove_all(dir, old.user.as_str())?;
-            let credentials = Credentials::load(dir, new.as_str(), Some(&args.device))?;
+            Credentials::remove_all(dir, old_identity.user.as_str())?;
+            let credentials = Credentials::load(dir, new_phone.as_str(), Some(&args.device))?;
             print_next_steps(&credentials, dir, server)?;
             return Ok(Exit::Done);
         }
         blocked => blocked?,
     };
-    if !args.force && has_queued_messages(old, server).await? {
+    if !args.force && has_queued_messages(old_identity, server).await? {
         let message = format!(
             "{} has messages queued for this device: receive them with `roost listen` first, or \
              use --force",
-            old.user
+            old_identity.user
         );
         return Err(Failure::new(Exit::Rejected, message));
     }
     let mut prompter = Prompter::new();
     let credentials = if is_registered {
-        Credentials::load(dir, new.as_str(), Some(&args.device))?
+        Credentials::load(dir, new_phone.as_str(), Some(&args.device))?
     } else {
         sign_up(args, dir, server, &mut prompter).await?
     };
@@ -174,17 +177,17 @@ async fn change_number(
         };
         account.set_contact(contact).await?;
     }
-    let profile = old_account.profile(old.user.as_str()).await?;
+    let profile = old_account.profile(old_identity.user.as_str()).await?;
     account.set_profile(profile).await?;
     let lock = registration_lock::prompt_for_current_code(&old_account, &mut prompter).await?;
     old_account.delete(&lock).await?;
-    Credentials::remove_all(dir, old.user.as_str())?;
+    Credentials::remove_all(dir, old_identity.user.as_str())?;
     print_next_steps(&credentials, dir, server)?;
     writeln!(
         std::io::stdout(),
-        "{} has been deleted, and messages to it will be rejected. Your contacts see {new} as a \
-         new user, so let them know.",
-        old.user
+        "{} has been deleted, and messages to it will be rejected. Your contacts see {new_phone} \
+         as a new user, so let them know.",
+        old_identity.user
     )?;
     Ok(Exit::Done)
 }
@@ -195,15 +198,15 @@ async fn has_queued_messages(identity: &Identity, server: &ServerArgs) -> Result
     let mut entries = client.entries();
     client.ready().await?;
     let deadline = Instant::now() + EMPTY_QUEUE_TIMEOUT;
-    let mut found = false;
+    let mut has_messages = false;
     while let Ok(Some(incoming)) = timeout_at(deadline, entries.next()).await {
         if let Incoming::Delivery(delivery) = incoming
             && delivery.envelope.kind() != Kind::Notice
         {
-            found = true;
+            has_messages = true;
             break;
         }
     }
     client.close().await;
-    Ok(found)
+    Ok(has_messages)
 }

@@ -2,8 +2,8 @@
 //! printed in input order.
 //!
 //! The number of in-flight messages is limited, so memory is bounded for any input; further lines
-//! wait. A rejected line does not stop the rest. Throttled messages do not time out as long as
-//! others get responses. After the first timeout, no more lines are read.
+//! wait. A rejected line does not stop later lines from being sent. Throttled messages do not time
+//! out as long as other messages get responses. After the first timeout, no more lines are read.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message as _;
-use roost_base::types::{UserId, validate_message_id};
+use roost_base::ids::{UserId, validate_message_id};
 use roost_client::wire::v1::Cursor;
 use roost_client::{
     Client, Code, ConnectionState, Error, File, Kind, Reference, Relation, SendOptions, Status,
@@ -27,13 +27,13 @@ use uuid::Uuid;
 
 use crate::connection_args::{Identity, ServerArgs, parse_duration, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::{Progress, SendOutput, TIMED_OUT, UNKNOWN};
+use crate::message_output::{Progress, SendOutput, TIMED_OUT, UNKNOWN};
 use crate::stdin;
 use crate::stdin::Line;
 
-/// Extra time to wait for the cause after a message gets no response. A server gives up on a shard
-/// without quorum after the same time as the default `--timeout`, so its error may arrive slightly
-/// later.
+/// Extra time to wait for the server's error after a message times out. A server's timeout for a
+/// shard without quorum equals the default `--timeout`, so its error may arrive slightly after the
+/// client has given up.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of messages submitted to the client whose result has not been printed yet.
 const IN_PROGRESS_MAX: usize = 1024;
@@ -53,8 +53,8 @@ pub(crate) struct Args {
     /// The message. If omitted, each line of standard input is sent as a message.
     #[arg(value_name = "TEXT")]
     text: Option<String>,
-    /// Send this file, with TEXT as its caption. The file is stored on a majority of its nodes
-    /// before the message is sent.
+    /// Send this file, with TEXT as its caption. The message is sent once a majority of the file's
+    /// replicas have stored it.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["edit", "delete", "react"])]
     file: Option<PathBuf>,
     /// Message id, 1 to 64 bytes. A message resent with the same id is delivered only once and gets
@@ -104,13 +104,15 @@ struct RelationArgs {
 
 impl RelationArgs {
     fn reference(&self, from: &UserId, to: &UserId) -> Option<Reference> {
-        let all = [
+        let candidates = [
             (Relation::Reply, self.reply),
             (Relation::Reaction, self.react),
             (Relation::Edit, self.edit),
             (Relation::Deletion, self.delete),
         ];
-        let (relation, seq) = all.into_iter().find_map(|(it, seq)| Some((it, seq?)))?;
+        let (relation, seq) = candidates
+            .into_iter()
+            .find_map(|(kind, seq)| Some((kind, seq?)))?;
         let mut reference = Reference {
             relation: relation.into(),
             message_ref: Some(Cursor {
@@ -131,7 +133,7 @@ impl RelationArgs {
 /// The status that a message must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Until {
-    /// Fsynced on a majority of the recipient's shard.
+    /// Fsynced on a majority of the replicas of the recipient's shard.
     Accepted,
     /// Acknowledged by one of the recipient's devices.
     Delivered,
@@ -150,7 +152,7 @@ impl Until {
 }
 
 struct Outcome {
-    sent: SendOutput,
+    output: SendOutput,
     completion: Completion,
 }
 
@@ -207,7 +209,7 @@ struct Tally {
     first_rejection: Option<String>,
     timed_out: usize,
     /// Number of timed-out messages that got no response at all. They may still have been accepted.
-    no_response: usize,
+    unconfirmed: usize,
     connection_state: Option<ConnectionState>,
     fatal_error: Option<Failure>,
     /// Whether input lines were left unread after a timeout.
@@ -231,7 +233,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         None => input_lines(&args),
     };
     let mut tally = pipeline(&client, &args, lines).await?;
-    if tally.no_response > 0 && tally.connection_state.is_none() {
+    if tally.unconfirmed > 0 && tally.connection_state.is_none() {
         let reason = timeout(REASON_TIMEOUT, client.wait_for_problem()).await;
         tally.connection_state = reason.unwrap_or_default();
     }
@@ -278,7 +280,7 @@ async fn pipeline(
 ) -> Result<Tally, Failure> {
     let (mut tally, last_response_at) = (Tally::default(), Mutex::new(Instant::now()));
     let mut in_progress = FuturesOrdered::new();
-    let mut number = 0u64;
+    let mut line_number = 0u64;
     let mut reading = true;
     while reading || !in_progress.is_empty() {
         let has_capacity = reading && in_progress.len() < IN_PROGRESS_MAX;
@@ -297,13 +299,13 @@ async fn pipeline(
                     reading = false;
                 }
                 Some(Ok(line)) => {
-                    number += 1;
+                    line_number += 1;
                     let idle_timeout = IdleTimeout {
                         read_at: Instant::now(),
                         last_response_at: &last_response_at,
                         timeout: args.timeout,
                     };
-                    in_progress.push_back(submit(client, args, idle_timeout, line, number).await);
+                    in_progress.push_back(submit(client, args, idle_timeout, line, line_number).await);
                 }
             },
             // Without this branch, a closed session would go unnoticed until the next line,
@@ -324,16 +326,16 @@ async fn submit<'a>(
     args: &'a Args,
     idle_timeout: IdleTimeout<'a>,
     line: Line,
-    number: u64,
+    line_number: u64,
 ) -> BoxFuture<'a, Outcome> {
-    let id = message_id(args, number);
+    let id = message_id(args, line_number);
     let Line::Complete(body) = line else {
-        let sent = SendOutput {
+        let output = SendOutput {
             status: "rejected",
             ..SendOutput::unknown(&id, args.to.as_str(), Code::TooLarge.as_str_name(), false)
         };
         let completion = Completion::Rejected;
-        return Box::pin(async { Outcome { sent, completion } });
+        return Box::pin(async { Outcome { output, completion } });
     };
     let options = SendOptions {
         kind: match std::str::from_utf8(&body) {
@@ -385,12 +387,12 @@ async fn await_outcome(
                 Status::Expired if args.until != Until::Accepted => Completion::Rejected,
                 _ => Completion::Reached,
             };
-            let sent = SendOutput::from_response(&response);
-            Outcome { sent, completion }
+            let output = SendOutput::from_response(&response);
+            Outcome { output, completion }
         }
         // The message was accepted, but the server no longer has its delivery status.
         Some(Err(Error::Rejected(rejection))) => Outcome {
-            sent: SendOutput {
+            output: SendOutput {
                 code: Some(rejection.code.as_str_name().to_owned()),
                 ..SendOutput::from_response(&response)
             },
@@ -416,29 +418,29 @@ fn session_closed(id: &str, args: &Args, error: Error) -> Outcome {
         _ => Code::Internal,
     };
     Outcome {
-        sent: SendOutput::unknown(id, args.to.as_str(), code.as_str_name(), false),
+        output: SendOutput::unknown(id, args.to.as_str(), code.as_str_name(), false),
         completion: Completion::SessionClosed(error),
     }
 }
 
-fn timed_out(client: &Client, sent: SendOutput) -> Outcome {
+fn timed_out(client: &Client, output: SendOutput) -> Outcome {
     Outcome {
-        sent,
+        output,
         completion: Completion::TimedOut(client.connection_state()),
     }
 }
 
-fn message_id(args: &Args, number: u64) -> String {
+fn message_id(args: &Args, line_number: u64) -> String {
     match (&args.id, &args.text) {
         (None, _) => Uuid::new_v4().to_string(),
         (Some(id), Some(_)) => id.clone(),
-        (Some(id), None) => format!("{id}-{number}"),
+        (Some(id), None) => format!("{id}-{line_number}"),
     }
 }
 
 fn print(outcome: &Outcome, args: &Args) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{}", outcome.sent.to_line(args.json))?;
+    writeln!(out, "{}", outcome.output.to_line(args.json))?;
     out.flush()
 }
 
@@ -451,15 +453,15 @@ impl Tally {
             Completion::Rejected => {
                 self.rejected += 1;
                 let reason = outcome
-                    .sent
+                    .output
                     .code
-                    .unwrap_or_else(|| outcome.sent.status.to_owned());
+                    .unwrap_or_else(|| outcome.output.status.to_owned());
                 self.first_rejection.get_or_insert(reason);
                 true
             }
             Completion::TimedOut(connection_state) => {
                 self.timed_out += 1;
-                self.no_response += usize::from(outcome.sent.status == UNKNOWN);
+                self.unconfirmed += usize::from(outcome.output.status == UNKNOWN);
                 self.connection_state = connection_state.or(self.connection_state.take());
                 false
             }
@@ -483,14 +485,14 @@ impl Tally {
             } else {
                 String::new()
             };
-            let (missing, expected) = match self.no_response {
+            let (missing, expected) = match self.unconfirmed {
                 0 => (
                     self.timed_out,
-                    crate::output::status_name(args.until.status()),
+                    crate::message_output::status_name(args.until.status()),
                 ),
                 no_response => (no_response, "confirmed"),
             };
-            let caveat = match self.no_response {
+            let caveat = match self.unconfirmed {
                 0 => "",
                 _ => ", and may have arrived",
             };

@@ -5,14 +5,14 @@ use std::io::Write as _;
 use clap::{Subcommand, ValueEnum};
 use roost_base::auth::Hash;
 use roost_base::config::Token;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_proto::admin::ChangeServiceResponse;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{Scope, ServiceToken, Webhook};
 
 use crate::connection_args::{AdminArgs, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::sanitize;
+use crate::message_output::sanitize;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
@@ -82,7 +82,9 @@ pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Fai
             };
             let changed = service.change(Some(Change::Webhook(webhook)), server);
             match changed.await?.webhook_secret {
-                none if none.is_empty() => format!("{} has no webhook", service.user),
+                empty_secret if empty_secret.is_empty() => {
+                    format!("{} has no webhook", service.user)
+                }
                 secret => secret,
             }
         }
@@ -152,10 +154,12 @@ fn format_service(response: ChangeServiceResponse) -> String {
     let service = response.service.unwrap_or_default();
     let tokens = service.tokens.iter().map(|token| {
         let scopes = token.scopes().map(|scope| scope.as_str_name());
-        let scopes: Vec<&str> = scopes.map(|it| it.trim_start_matches("SCOPE_")).collect();
+        let scopes: Vec<&str> = scopes
+            .map(|item| item.trim_start_matches("SCOPE_"))
+            .collect();
         format!("token {}: {}", token.name, scopes.join(", ").to_lowercase())
     });
-    let url = service.webhook.as_ref().map_or("none", |it| &it.url);
+    let url = service.webhook.as_ref().map_or("none", |item| &item.url);
     let lines = tokens.chain([format!("webhook: {}", sanitize(url))]);
     lines.collect::<Vec<_>>().join("\n")
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use roost_admin_client::{Admin, AdminError};
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse, Shard};
 
 use crate::connection_args::{AdminArgs, ServerArgs};
@@ -136,8 +136,8 @@ async fn recover(
         }
         ShardSelector::All => {
             let status = admin.status().await?;
-            let down = status.shards.iter().filter(|shard| is_down(shard));
-            let mut shards: Vec<ShardId> = down.map(|shard| ShardId(shard.id)).collect();
+            let down_shards = status.shards.iter().filter(|shard| is_down(shard));
+            let mut shards: Vec<ShardId> = down_shards.map(|shard| ShardId(shard.id)).collect();
             // Recover the meta shard first, because it records the other shards' recoveries.
             shards.sort_by_key(|shard| *shard != ShardId::META);
             shards
@@ -146,28 +146,31 @@ async fn recover(
     if shards.is_empty() {
         writeln!(out, "every shard has a leader; nothing was changed")?;
     }
-    let mut failed = 0;
+    let mut failure_count = 0;
     for shard in &shards {
         match recover_one(*shard, request, admin).await {
             Ok(response) => writeln!(out, "{}", format_recovery(*shard, &response))?,
             Err(error) if *shard == ShardId::META && !request.dry_run => return Err(error.into()),
             Err(error) => {
-                failed += 1;
+                failure_count += 1;
                 writeln!(out, "shard {shard} cannot be recovered: {error}")?;
             }
         }
     }
-    match failed {
+    match failure_count {
         0 => Ok(Exit::Done),
         _ => Err(Failure::new(
             Exit::Rejected,
-            format!("{failed} of {} shards cannot be recovered", shards.len()),
+            format!(
+                "{failure_count} of {} shards cannot be recovered",
+                shards.len()
+            ),
         )),
     }
 }
 
-/// Returns whether a shard is unable to commit. A former leader that has just restarted briefly
-/// reports itself as leader, even if all other replicas are gone.
+/// Returns whether a shard is unable to commit. Having a leader is not enough: a former leader that
+/// has just restarted briefly reports itself as leader, even if all other replicas are gone.
 fn is_down(shard: &Shard) -> bool {
     let unreachable = shard
         .replicas

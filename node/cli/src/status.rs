@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::output::format_time;
+use crate::message_output::format_time;
 
-/// Shard time that is ahead by less than this is not shown, because that is within normal clock
-/// skew.
+/// Minimum amount by which a shard's time must be ahead to be shown. Smaller offsets are normal
+/// clock skew.
 const TIME_AHEAD_THRESHOLD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
@@ -126,7 +126,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
             "" => "NONE".to_owned(),
             id => label(id),
         };
-        let shard_name = roost_base::types::ShardId(shard.id);
+        let shard_name = roost_base::ids::ShardId(shard.id);
         text += &format!("shard {shard_name} leader {leader} term {}", shard.term);
         let ahead = Duration::from_millis(shard.time_ahead_ms);
         if ahead >= TIME_AHEAD_THRESHOLD {
@@ -145,7 +145,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         text.push('\n');
     }
     for replica_move in &status.moves {
-        let shard = roost_base::types::ShardId(replica_move.shard);
+        let shard = roost_base::ids::ShardId(replica_move.shard);
         let (node, reason) = (label(&replica_move.node), &replica_move.reason);
         text += &format!("shard {shard} gets a new replica on {node}: {reason}\n");
     }
@@ -153,7 +153,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         text += "moves are paused; see `roost shard resume-moves`\n";
     }
     for recovery in &status.recoveries {
-        let (shard, node) = (roost_base::types::ShardId(recovery.shard), &recovery.node);
+        let (shard, node) = (roost_base::ids::ShardId(recovery.shard), &recovery.node);
         let timestamp = format_time(recovery.at_ms);
         text += &format!(
             "shard {shard} had lost its majority and was recovered from {node} at {timestamp}\n"

@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use crate::connection_args::{Identity, parse_user};
 use crate::device::Link;
 use crate::exit_code::{Exit, Failure};
-use crate::output::{SendOutput, TIMED_OUT};
-use crate::{Cli, Command, device, node_admin, output, top};
+use crate::message_output::{SendOutput, TIMED_OUT};
+use crate::{Cli, Command, device, message_output, node_admin, top};
 
 fn rejection(code: Code) -> ServerError {
     ServerError {
@@ -135,7 +135,7 @@ fn admin_commands_use_servers_listed_next_to_token() {
     );
 }
 
-/// A CA file always enables TLS, except for local servers when the file is missing.
+/// `--ca` enables TLS, unless the server is local and the CA file does not exist.
 #[test]
 fn ca_option_enables_tls() {
     let servers = |line: &str| {
@@ -237,17 +237,19 @@ fn maps_errors_to_exit_codes() {
     assert_eq!(client(Error::Rejected(rejection(Code::NotFound))), 1);
     assert_eq!(client(Error::Rejected(rejection(Code::Internal))), 2);
     assert_eq!(client(Error::Rejected(rejection(Code::WrongPin))), 77);
-    let elsewhere = rejection(Code::RegisteredElsewhere);
-    assert_eq!(client(Error::SessionTerminated(elsewhere)), 77);
-    let too_many = Failure::from(ServerError {
+    let registered_elsewhere = rejection(Code::RegisteredElsewhere);
+    assert_eq!(client(Error::SessionTerminated(registered_elsewhere)), 77);
+    let rate_limit_failure = Failure::from(ServerError {
         retryable: true,
         retry_after: Some(Duration::from_millis(90_500)),
         ..rejection(Code::TooManyRequests)
     });
-    assert_eq!(too_many.exit(), Exit::TimedOut);
+    assert_eq!(rate_limit_failure.exit(), Exit::TimedOut);
     assert!(
-        too_many.to_string().ends_with("try again in 1m 30s"),
-        "{too_many}"
+        rate_limit_failure
+            .to_string()
+            .ends_with("try again in 1m 30s"),
+        "{rate_limit_failure}"
     );
     assert_eq!(client(Error::Unreachable(String::new())), 69);
     assert_eq!(client(Error::Invalid(String::new())), 64);
@@ -312,12 +314,12 @@ fn parse(line: &str) -> Value {
 
 #[test]
 fn formats_send_result_as_json() {
-    let sent = SendOutput::unknown("a", "bob", TIMED_OUT, true);
+    let result = SendOutput::unknown("a", "bob", TIMED_OUT, true);
     let expected = json!({
         "id": "a", "to": "bob", "status": "unknown", "seq": null, "code": "TIMED_OUT", "retryable": true,
     });
-    assert_eq!(parse(&sent.to_line(true)), expected);
-    assert_eq!(sent.to_line(false), "a unknown (TIMED_OUT, try again)");
+    assert_eq!(parse(&result.to_line(true)), expected);
+    assert_eq!(result.to_line(false), "a unknown (TIMED_OUT, try again)");
 }
 
 fn delivery(kind: Kind, body: &'static [u8]) -> Delivery {
@@ -338,7 +340,12 @@ fn delivery(kind: Kind, body: &'static [u8]) -> Delivery {
 
 #[test]
 fn formats_entry_as_json() {
-    let line = |kind, body| parse(&output::format_delivery(&delivery(kind, body), true));
+    let line = |kind, body| {
+        parse(&message_output::format_delivery(
+            &delivery(kind, body),
+            true,
+        ))
+    };
     let expected = json!({
         "seq": 7, "id": "a", "from": "bob", "device": 2, "kind": "text", "body": "hé", "sent_at_ms": 5,
     });
@@ -356,16 +363,20 @@ fn copy_shows_its_recipient() {
     let mut copy = delivery(Kind::Text, b"hi");
     copy.envelope.to = "carol".to_owned();
     assert_eq!(
-        output::format_delivery(&copy, false),
+        message_output::format_delivery(&copy, false),
         "7 bob/2 -> carol: hi"
     );
-    assert_eq!(parse(&output::format_delivery(&copy, true))["to"], "carol");
+    assert_eq!(
+        parse(&message_output::format_delivery(&copy, true))["to"],
+        "carol"
+    );
 }
 
 /// A message body must not be able to forge another line or control the terminal.
 #[test]
 fn entry_text_is_sanitized() {
-    let line = output::format_delivery(&delivery(Kind::Text, b"a\n8 carol/1: b\x1b[2J"), false);
+    let line =
+        message_output::format_delivery(&delivery(Kind::Text, b"a\n8 carol/1: b\x1b[2J"), false);
     assert!(!line.contains('\n') && !line.contains('\x1b'), "{line}");
 }
 
@@ -383,12 +394,18 @@ fn formats_receipt_as_json() {
     let expected = json!({
         "receipt": "expired", "peer": "bob", "incarnation": 1, "up_to_seq": 0, "exactly": [[2, 3]], "lost": [],
     });
-    assert_eq!(parse(&output::format_receipt(&receipt, true)), expected);
-    let one = Cursor {
+    assert_eq!(
+        parse(&message_output::format_receipt(&receipt, true)),
+        expected
+    );
+    let cursor = Cursor {
         incarnation: 1,
         seq: 4,
     };
-    assert_eq!(output::format_range("expired", 4, one), "expired: 4");
+    assert_eq!(
+        message_output::format_range("expired", 4, cursor),
+        "expired: 4"
+    );
 }
 
 #[test]

@@ -28,19 +28,23 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     let admin = args.admin.admin(server)?;
-    let mut before = (admin.status().await?, Instant::now());
+    let mut previous = (admin.status().await?, Instant::now());
     loop {
         sleep(args.interval).await;
-        let now = admin.status().await;
+        let current = admin.status().await;
         let mut out = io::stdout().lock();
         if !args.once {
             write!(out, "{CLEAR_SCREEN}")?;
         }
-        match now {
-            Ok(now) => {
+        match current {
+            Ok(current) => {
                 let sampled_at = Instant::now();
-                write!(out, "{}", render(&before.0, &now, sampled_at - before.1))?;
-                before = (now, sampled_at);
+                write!(
+                    out,
+                    "{}",
+                    render(&previous.0, &current, sampled_at - previous.1)
+                )?;
+                previous = (current, sampled_at);
             }
             Err(error) if args.once => return Err(error.into()),
             // `top` is most useful on an unhealthy cluster, so keep going after an error.
@@ -54,24 +58,31 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 }
 
 /// Renders the difference between two cluster snapshots, at most 80 columns wide.
-pub(crate) fn render(before: &StatusResponse, now: &StatusResponse, elapsed: Duration) -> String {
-    let rates: Vec<Rates> = now
+pub(crate) fn render(
+    previous: &StatusResponse,
+    current: &StatusResponse,
+    elapsed: Duration,
+) -> String {
+    let rates: Vec<Rates> = current
         .nodes
         .iter()
-        .map(|node| Rates::between(node_load(before, &node.id), node.load, elapsed))
+        .map(|node| Rates::between(node_load(previous, &node.id), node.load, elapsed))
         .collect();
     let sum = |rate: fn(&Rates) -> f64| rates.iter().map(rate).sum::<f64>();
-    let ready = now.nodes.iter().filter(|node| node.ready).count();
-    let leaderless = now.shards.iter().filter(|shard| shard.leader.is_empty());
-    let queues = now.queues.unwrap_or_default();
+    let ready_count = current.nodes.iter().filter(|node| node.ready).count();
+    let leaderless = current
+        .shards
+        .iter()
+        .filter(|shard| shard.leader.is_empty());
+    let queues = current.queues.unwrap_or_default();
     let oldest = Duration::from_secs(queues.oldest_ms / 1_000);
     let mut text = format!(
-        "{ready} of {} nodes ready   {} shards, {} without a leader\n\
+        "{ready_count} of {} nodes ready   {} shards, {} without a leader\n\
          accepted {:.0}/s   delivered {:.0}/s   rejected {:.0}/s\n\
          waiting {} messages, {} MB, oldest {}\n\n\
          {:20} {:>5} {:>5} {:>8} {:>9} {:>9} {:>7} {:>5}\n",
-        now.nodes.len(),
-        now.shards.len(),
+        current.nodes.len(),
+        current.shards.len(),
         leaderless.count(),
         sum(|rates| rates.accepted),
         sum(|rates| rates.delivered),
@@ -88,10 +99,10 @@ pub(crate) fn render(before: &StatusResponse, now: &StatusResponse, elapsed: Dur
         "SYNC MS",
         "FREE"
     );
-    for (node, rates) in now.nodes.iter().zip(&rates) {
-        text += &format_node_row(now, node, rates);
+    for (node, rates) in current.nodes.iter().zip(&rates) {
+        text += &format_node_row(current, node, rates);
     }
-    text += &format_problems(now);
+    text += &format_problems(current);
     text
 }
 
@@ -112,18 +123,19 @@ struct Rates {
 impl Rates {
     /// Computes the rates. All are 0 if the node is unresponsive or restarted between the
     /// snapshots.
-    fn between(before: Option<Load>, now: Option<Load>, elapsed: Duration) -> Self {
-        let (Some(before), Some(now)) = (before, now) else {
+    fn between(previous: Option<Load>, current: Option<Load>, elapsed: Duration) -> Self {
+        let (Some(previous), Some(current)) = (previous, current) else {
             return Self::default();
         };
-        let rate =
-            |before: u64, now: u64| now.saturating_sub(before) as f64 / elapsed.as_secs_f64();
-        let syncs = now.syncs.saturating_sub(before.syncs).max(1) as f64;
+        let rate = |previous: u64, current: u64| {
+            current.saturating_sub(previous) as f64 / elapsed.as_secs_f64()
+        };
+        let syncs = current.syncs.saturating_sub(previous.syncs).max(1) as f64;
         Self {
-            accepted: rate(before.accepted, now.accepted),
-            delivered: rate(before.delivered, now.delivered),
-            rejected: rate(before.rejected, now.rejected),
-            sync_ms: (now.sync_seconds - before.sync_seconds).max(0.0) * 1_000.0 / syncs,
+            accepted: rate(previous.accepted, current.accepted),
+            delivered: rate(previous.delivered, current.delivered),
+            rejected: rate(previous.rejected, current.rejected),
+            sync_ms: (current.sync_seconds - previous.sync_seconds).max(0.0) * 1_000.0 / syncs,
         }
     }
 }
@@ -149,7 +161,7 @@ fn format_node_row(status: &StatusResponse, node: &Node, rates: &Rates) -> Strin
 /// Formats the shards that need attention and the nodes' warnings.
 fn format_problems(status: &StatusResponse) -> String {
     let shards = status.shards.iter().filter_map(|shard| {
-        let name = roost_base::types::ShardId(shard.id);
+        let name = roost_base::ids::ShardId(shard.id);
         let unreachable = shard
             .replicas
             .iter()
@@ -163,16 +175,16 @@ fn format_problems(status: &StatusResponse) -> String {
             )),
         }
     });
-    let all: Vec<String> = shards.chain(status.warnings.iter().cloned()).collect();
+    let problems: Vec<String> = shards.chain(status.warnings.iter().cloned()).collect();
     let mut text = String::new();
-    for problem in all.iter().take(PROBLEMS_MAX) {
+    for problem in problems.iter().take(PROBLEMS_MAX) {
         let line: String = problem.chars().take(80).collect();
         text += &format!("{}{line}\n", if text.is_empty() { "\n" } else { "" });
     }
-    if all.len() > PROBLEMS_MAX {
+    if problems.len() > PROBLEMS_MAX {
         text += &format!(
             "and {} more; see `roost status`\n",
-            all.len() - PROBLEMS_MAX
+            problems.len() - PROBLEMS_MAX
         );
     }
     text

@@ -9,7 +9,7 @@ use roost_proto::storage::NodeState;
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::output::format_time;
+use crate::message_output::format_time;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -46,48 +46,50 @@ fn to_text(status: &StatusResponse) -> String {
         .iter()
         .filter(|node| node.state() != NodeState::Lost);
     let nodes: Vec<&Node> = nodes.collect();
-    let newest = nodes
+    let newest_level = nodes
         .iter()
         .map(|node| node.feature_level)
         .fold(status.active_level, u32::max);
     let mut text = format!("active feature level {}\n", status.active_level);
     for node in &nodes {
         let (min, max) = (node.feature_level_min, node.feature_level);
-        let behind = if max < newest { ", BEHIND" } else { "" };
+        let behind = if max < newest_level { ", BEHIND" } else { "" };
         let ready = if node.ready { "" } else { ", NOT READY" };
         text += &format!(
             "node {} runs {}, levels {min} to {max}{behind}{ready}\n",
             node.name, node.version
         );
     }
-    text + "next: " + &next_step(status, &nodes, newest)
+    text + "next: " + &next_step(status, &nodes, newest_level)
 }
 
-fn next_step(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
-    let behind = nodes.iter().filter(|node| node.feature_level < newest);
-    let behind: Vec<&str> = behind.map(|node| node.name.as_str()).collect();
-    let unready = nodes.iter().filter(|node| !node.ready);
-    let unready: Vec<&str> = unready.map(|node| node.name.as_str()).collect();
+fn next_step(status: &StatusResponse, nodes: &[&Node], newest_level: u32) -> String {
+    let outdated_nodes = nodes
+        .iter()
+        .filter(|node| node.feature_level < newest_level);
+    let outdated_nodes: Vec<&str> = outdated_nodes.map(|node| node.name.as_str()).collect();
+    let unready_nodes = nodes.iter().filter(|node| !node.ready);
+    let unready_nodes: Vec<&str> = unready_nodes.map(|node| node.name.as_str()).collect();
     let versions: BTreeSet<&str> = nodes.iter().map(|node| node.version.as_str()).collect();
-    if !behind.is_empty() {
+    if !outdated_nodes.is_empty() {
         format!(
             "upgrade {}, one at a time. Every node can still be rolled back",
-            behind.join(", ")
+            outdated_nodes.join(", ")
         )
-    } else if newest > status.active_level && !unready.is_empty() {
+    } else if newest_level > status.active_level && !unready_nodes.is_empty() {
         format!(
-            "check {}: level {newest} cannot be activated while a node is down. Every node can \
-             still be rolled back",
-            unready.join(", ")
+            "check {}: level {newest_level} cannot be activated while a node is down. Every node \
+             can still be rolled back",
+            unready_nodes.join(", ")
         )
-    } else if newest > status.active_level {
-        let when = match status.auto_upgrade_ms {
+    } else if newest_level > status.active_level {
+        let activation_time = match status.auto_upgrade_ms {
             0 => "in a day".to_owned(),
             at_ms => format!("at {}", format_time(at_ms)),
         };
         format!(
-            "level {newest} becomes active {when}, or now with `roost upgrade finish`. Until \
-             then, every node can be rolled back"
+            "level {newest_level} becomes active {activation_time}, or now with `roost upgrade \
+             finish`. Until then, every node can be rolled back"
         )
     } else if versions.len() > 1 {
         "make sure all nodes run the same version. No formats change, so there is nothing to finish"

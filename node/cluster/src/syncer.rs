@@ -18,11 +18,12 @@ use roost_state::storage::{Error, Store};
 use tokio::time::Instant;
 
 /// Minimum interval between the starts of two syncs. Without it, a fast disk would do several syncs
-/// where one suffices, each waking threads on every node. On a slower disk, it never causes a
-/// delay.
+/// where one suffices, each waking threads on every node. It adds no delay on a disk whose syncs
+/// take longer than this.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Number of recent sync latencies retained. The median of five ignores two stalls.
+/// Number of recent sync latencies retained. The median of five samples is unaffected by up to two
+/// stalls.
 const LATENCY_SAMPLES: usize = 5;
 
 /// Called once the requested writes are durable. Must not block.
@@ -65,7 +66,7 @@ struct Shared {
     /// Bounded by the callers: a replica has at most one append, one vote and one snapshot in
     /// progress.
     queue: Mutex<Queue>,
-    work: Condvar,
+    work_available: Condvar,
     failed: AtomicBool,
 }
 
@@ -89,9 +90,9 @@ impl Queue {
     fn record_latency(&mut self, latency: Duration) {
         self.latencies[self.stats.syncs as usize % LATENCY_SAMPLES] = latency;
         self.stats.syncs += 1;
-        let mut sorted = self.latencies;
-        sorted.sort_unstable();
-        self.stats.median_latency = sorted[LATENCY_SAMPLES / 2];
+        let mut sorted_latencies = self.latencies;
+        sorted_latencies.sort_unstable();
+        self.stats.median_latency = sorted_latencies[LATENCY_SAMPLES / 2];
     }
 }
 
@@ -122,7 +123,7 @@ impl Syncer {
                     on_failure: Some(Box::new(on_failure)),
                     ..Queue::default()
                 }),
-                work: Condvar::new(),
+                work_available: Condvar::new(),
                 failed: AtomicBool::new(false),
             }),
             worker: Worker::Inline,
@@ -149,19 +150,19 @@ impl Syncer {
         match &self.worker {
             Worker::Inline => self.shared.sync_pending(),
             Worker::Thread(_) => {
-                self.shared.work.notify_one();
+                self.shared.work_available.notify_one();
             }
             Worker::Task(latency) if self.outstanding_since().is_none() => {
-                let active = self.shared.begin();
+                let active_sync = self.shared.begin();
                 let shared = Arc::clone(&self.shared);
-                tokio::spawn(shared.sync_with_latency(active, Arc::clone(latency)));
+                tokio::spawn(shared.sync_with_latency(active_sync, Arc::clone(latency)));
             }
             Worker::Task(_) => {}
         }
     }
 
-    /// Returns the start time of the sync in progress, if any. After three times
-    /// `raft.election_timeout_ms`, the node must stop its heartbeats.
+    /// Returns the start time of the sync in progress, if any. If a sync takes longer than three
+    /// times `raft.election_timeout_ms`, the node must stop its heartbeats.
     #[must_use]
     pub fn outstanding_since(&self) -> Option<Instant> {
         self.shared.queue.lock().sync_started
@@ -183,7 +184,7 @@ impl Syncer {
 impl Drop for Syncer {
     fn drop(&mut self) {
         self.shared.queue.lock().stopping = true;
-        self.shared.work.notify_one();
+        self.shared.work_available.notify_one();
         let Worker::Thread(thread) = mem::replace(&mut self.worker, Worker::Inline) else {
             return;
         };
@@ -211,7 +212,7 @@ impl Shared {
     fn wait_for_work(&self) -> bool {
         let mut queue = self.queue.lock();
         while queue.pending.is_empty() && !queue.stopping {
-            self.work.wait(&mut queue);
+            self.work_available.wait(&mut queue);
         }
         !queue.pending.is_empty()
     }
@@ -235,26 +236,26 @@ impl Shared {
     fn finish(&self, ActiveSync { started, callbacks }: ActiveSync) {
         // Zero except in test builds.
         thread::sleep(failpoints::sync_delay());
-        let synced = if failpoints::on(Failpoint::NoSync) {
+        let result = if failpoints::on(Failpoint::NoSync) {
             Ok(())
         } else {
             self.store.sync()
         };
-        match synced {
+        match result {
             Ok(()) => self.complete(callbacks, started.elapsed()),
             Err(error) => self.fail(error),
         }
     }
 
     /// Syncs until no request is pending.
-    async fn sync_with_latency(self: Arc<Self>, mut active: ActiveSync, latency: LatencyFn) {
+    async fn sync_with_latency(self: Arc<Self>, mut active_sync: ActiveSync, latency: LatencyFn) {
         loop {
             tokio::time::sleep(latency()).await;
-            self.finish(active);
+            self.finish(active_sync);
             if self.failed.load(Ordering::Acquire) || self.queue.lock().pending.is_empty() {
                 return;
             }
-            active = self.begin();
+            active_sync = self.begin();
         }
     }
 

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use roost_base::auth::ClusterSecret;
 use roost_base::config::Config;
-use roost_base::limits::KeyedRateLimiter;
-use roost_base::types::{NodeId, ReplicaId};
+use roost_base::ids::{NodeId, ReplicaId};
+use roost_base::rate_limits::KeyedRateLimiter;
 use roost_proto::peer::{
     AttachRequest, AttachResponse, Detach, Failure, Grant, Request, Response, ShardRequest,
     ShardResponse, request, response, shard_request, shard_response,
@@ -39,14 +39,15 @@ use crate::replica::{
 use crate::router::{Credits, Router};
 use crate::syncer::Syncer;
 
-/// Creates a single-replica group and waits until it leads.
+/// Creates a single-replica group and waits until its replica becomes the leader.
 pub async fn leader() -> Arc<RaftGroup> {
     let group = follower().await;
     let members = BTreeMap::from([(group.replica(), node(1))]);
     group.initialize(members).await.unwrap();
-    let mut lead = group.leader_info();
-    let elected = lead.wait_for(|lead| lead.applied_own_term && lead.has_quorum_ack);
-    elected.await.unwrap();
+    let mut leader_info = group.leader_info();
+    let election = leader_info
+        .wait_for(|leader_info| leader_info.applied_own_term && leader_info.has_quorum_ack);
+    election.await.unwrap();
     group
 }
 
@@ -135,9 +136,9 @@ pub struct MockPeers {
     /// Latency of each response.
     delay: Duration,
     /// Attachments made so far; `None` if attaching fails.
-    attached: Option<Mutex<Vec<(AttachRequest, PushSink)>>>,
+    attachment_log: Option<Mutex<Vec<(AttachRequest, PushSink)>>>,
     grants: Mutex<Vec<Grant>>,
-    lost: watch::Sender<BTreeSet<NodeId>>,
+    unreachable: watch::Sender<BTreeSet<NodeId>>,
 }
 
 impl MockPeers {
@@ -149,33 +150,33 @@ impl MockPeers {
             handler: Box::new(handler),
             calls: Mutex::default(),
             delay: Duration::from_millis(1),
-            attached: None,
+            attachment_log: None,
             grants: Mutex::default(),
-            lost: watch::Sender::default(),
+            unreachable: watch::Sender::default(),
         }
     }
 
     /// Makes the links report these nodes as unreachable from now on.
     pub fn set_unreachable(&self, nodes: impl IntoIterator<Item = NodeId>) {
-        self.lost.send_replace(nodes.into_iter().collect());
+        self.unreachable.send_replace(nodes.into_iter().collect());
     }
 
     /// Makes attach requests succeed.
     pub fn with_attachments(mut self) -> Self {
-        self.attached = Some(Mutex::default());
+        self.attachment_log = Some(Mutex::default());
         self
     }
 
     /// Returns the latest attachment's request and its push sink.
     pub fn last_attachment(&self) -> (AttachRequest, PushSink) {
-        let attached = self.attached.as_ref().unwrap().lock();
-        attached.last().cloned().unwrap()
+        let attachments = self.attachment_log.as_ref().unwrap().lock();
+        attachments.last().cloned().unwrap()
     }
 
     /// Returns the requests of all attachments so far.
     pub fn attachments(&self) -> Vec<AttachRequest> {
-        let attached = self.attached.as_ref().unwrap().lock();
-        attached
+        let attachments = self.attachment_log.as_ref().unwrap().lock();
+        attachments
             .iter()
             .map(|(request, _)| request.clone())
             .collect()
@@ -183,7 +184,7 @@ impl MockPeers {
 
     /// Drops all attachments, as a broken link does.
     pub fn drop_attachments(&self) {
-        self.attached.as_ref().unwrap().lock().clear();
+        self.attachment_log.as_ref().unwrap().lock().clear();
     }
 
     /// Returns the credits granted so far.
@@ -270,8 +271,8 @@ impl Peers for MockPeers {
         request: Request,
     ) -> BoxFuture<'_, Result<Response, peer::Error>> {
         // Unless the test overrides it, no rate limit is reached.
-        let allowed = || charge_response(&KeyedRateLimiter::default(), &request);
-        let response = (self.handler)(node, &request).or_else(allowed);
+        let default_response = || charge_response(&KeyedRateLimiter::default(), &request);
+        let response = (self.handler)(node, &request).or_else(default_response);
         self.calls.lock().push((node, request));
         async move {
             tokio::time::sleep(self.delay).await;
@@ -289,9 +290,9 @@ impl Peers for MockPeers {
     ) -> BoxFuture<'_, Result<(AttachmentId, AttachResponse), peer::Error>> {
         async move {
             tokio::time::sleep(self.delay).await;
-            let attached = self.attached.as_ref();
-            let attached = attached.ok_or(peer::Error::Unreachable(node))?;
-            attached.lock().push((request, pushes));
+            let attachments = self.attachment_log.as_ref();
+            let attachments = attachments.ok_or(peer::Error::Unreachable(node))?;
+            attachments.lock().push((request, pushes));
             Ok((AttachmentId(1), AttachResponse::default()))
         }
         .boxed()
@@ -304,7 +305,7 @@ impl Peers for MockPeers {
     fn detach(&self, _: NodeId, _: Detach) {}
 
     fn unreachable_nodes(&self) -> watch::Receiver<BTreeSet<NodeId>> {
-        self.lost.subscribe()
+        self.unreachable.subscribe()
     }
 }
 

@@ -48,7 +48,7 @@ impl ServiceHandle {
     /// # Errors
     /// `UNAVAILABLE` while the node is waiting for its cluster.
     pub fn sessions(&self) -> Result<&Arc<Sessions>, Error> {
-        const NOT_READY: &str = "the node waits for its cluster; see /readyz";
+        const NOT_READY: &str = "the node is waiting for its cluster; see /readyz";
         let not_ready = || client_errors::retryable(Code::Unavailable, NOT_READY, 0);
         self.sessions.get().ok_or_else(not_ready)
     }
@@ -58,13 +58,13 @@ impl ServiceHandle {
     /// # Errors
     /// Returns a description, for the operator, of what the node is waiting for.
     pub fn readiness(&self) -> Result<(), String> {
-        let ready = match self.sessions.get() {
+        let result = match self.sessions.get() {
             Some(sessions) => sessions.router.readiness(),
             None => self.context.health.readiness(),
         };
         metrics::READY
             .handle()
-            .set(f64::from(u8::from(ready.is_ok())));
-        ready
+            .set(f64::from(u8::from(result.is_ok())));
+        result
     }
 }

@@ -2,8 +2,8 @@
 //! it.
 //!
 //! `tests/golden/level-N` contains a log with every kind of command, the resulting outcomes and
-//! states, a snapshot, frames, and the fields of all messages. The newest level's directory is
-//! generated once, if it is missing. Never change a released one.
+//! rows, a snapshot, frames, and the fields of all messages. The newest level's directory is
+//! generated once, if it is missing. Never change the directory of a released level.
 
 #![allow(clippy::unwrap_used)]
 
@@ -18,7 +18,7 @@ use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 use roost_base::versions::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use roost_cluster::raft::Import;
 use roost_cluster::raft::fuzzing::{raft_messages, raft_values};
@@ -31,12 +31,12 @@ use roost_state::command_generator;
 use roost_state::meta::MetaShard;
 use roost_state::shard::read::Reader;
 use roost_state::shard::{Machine, Txn};
-use roost_state::storage::keys::{Home, home_range};
+use roost_state::storage::keys::{StatePrefix, generation_range};
 use roost_state::storage::memory::MemoryStore;
 use roost_state::storage::{Batch as Writes, Column, Read as _, Store as _};
 
-const COMMANDS: usize = 1_500;
-const HOME: Home = Home {
+const COMMAND_COUNT: usize = 1_500;
+const STATE_PREFIX: StatePrefix = StatePrefix {
     replica: ReplicaId(1),
     generation: 0,
 };
@@ -82,7 +82,7 @@ impl GoldenDir {
         fs::create_dir_all(&self.0).unwrap();
         let mut bytes = vec![0; 1 << 20];
         SmallRng::seed_from_u64(1).fill_bytes(&mut bytes);
-        let log = command_generator::generate_log(&bytes, COMMANDS);
+        let log = command_generator::generate_log(&bytes, COMMAND_COUNT);
         let mut rest = &log[..];
         let batches = std::iter::from_fn(|| command_generator::next_batch(&mut rest, 8));
         let log: Vec<Bytes> = batches.map(|batch| batch.encode_to_vec().into()).collect();
@@ -111,15 +111,15 @@ impl GoldenDir {
         }
 
         let store = Arc::new(MemoryStore::new());
-        let mut import = Import::new(store.clone(), SHARD, HOME.replica).unwrap();
+        let mut import = Import::new(store.clone(), SHARD, STATE_PREFIX.replica).unwrap();
         for chunk in self.read("snapshot") {
             import.accept(chunk).unwrap();
         }
-        let digest = |store: &MemoryStore| Reader::new(store, HOME).digest().unwrap();
-        let replayed = replay(&command_generator::machine(), &log).0;
+        let digest = |store: &MemoryStore| Reader::new(store, STATE_PREFIX).digest().unwrap();
+        let replayed_store = replay(&command_generator::machine(), &log).0;
         assert_eq!(
             digest(&store),
-            digest(&replayed),
+            digest(&replayed_store),
             "the snapshot produces a different state"
         );
 
@@ -127,13 +127,13 @@ impl GoldenDir {
             fs::read_to_string(self.0.join("fields.txt")).unwrap(),
             schema_lines(),
         );
-        let removed: Vec<&str> = recorded
+        let removed_lines: Vec<&str> = recorded
             .lines()
             .filter(|line| !current.contains(*line))
             .collect();
         assert!(
-            removed.is_empty(),
-            "older binaries and clients still use these: {removed:#?}"
+            removed_lines.is_empty(),
+            "older binaries and clients still use these: {removed_lines:#?}"
         );
     }
 }
@@ -142,10 +142,10 @@ impl GoldenDir {
 fn replay(machine: &dyn Machine, log: &[Bytes]) -> (MemoryStore, Vec<Bytes>) {
     let (store, mut outcomes) = (MemoryStore::new(), Vec::new());
     for batch in log {
-        let mut txn = Txn::new(&store, HOME);
-        let applied = machine.apply(&mut txn, &Batch::decode(batch.clone()).unwrap());
+        let mut txn = Txn::new(&store, STATE_PREFIX);
+        let result = machine.apply(&mut txn, &Batch::decode(batch.clone()).unwrap());
         store.write(Writes(txn.into_ops())).unwrap();
-        outcomes.extend(applied.unwrap().outcomes.iter().map(encode));
+        outcomes.extend(result.unwrap().outcomes.iter().map(encode));
     }
     (store, outcomes)
 }
@@ -154,7 +154,7 @@ fn replay(machine: &dyn Machine, log: &[Bytes]) -> (MemoryStore, Vec<Bytes>) {
 fn compute_outputs(log: &[Bytes]) -> [(&'static str, Vec<Bytes>); 6] {
     let rows = |store: MemoryStore| {
         let rows = store
-            .scan(Column::State, home_range(HOME))
+            .scan(Column::State, generation_range(STATE_PREFIX))
             .map(Result::unwrap);
         rows.flat_map(|(key, value)| [key, value]).collect()
     };
@@ -175,7 +175,8 @@ fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// Returns the frames on a message's path: from its sender, to its leader, and to its recipient.
+/// Returns the frames along a message's path: from the sender, to the shard leader, and to the
+/// recipient.
 fn sample_frames() -> Vec<Bytes> {
     let send = v1::client_frame::Frame::Send(v1::Send {
         id: "m1".to_owned(),
@@ -235,7 +236,7 @@ fn schema_lines() -> BTreeSet<String> {
         for (service, call) in file
             .service
             .iter()
-            .flat_map(|it| it.method.iter().map(move |call| (it, call)))
+            .flat_map(|definition| definition.method.iter().map(move |call| (definition, call)))
         {
             let streams = (call.client_streaming(), call.server_streaming());
             let name = format!("{}.{}.{}", file.package(), service.name(), call.name());
@@ -272,10 +273,12 @@ fn describe(
         }
         describe(&scope, &message.nested_type, &message.enum_type, lines);
     }
-    for (enum_type, value) in enums
-        .iter()
-        .flat_map(|it| it.value.iter().map(move |value| (it, value)))
-    {
+    for (enum_type, value) in enums.iter().flat_map(|definition| {
+        definition
+            .value
+            .iter()
+            .map(move |value| (definition, value))
+    }) {
         lines.insert(format!(
             "{scope}.{}.{} = {}",
             enum_type.name(),
@@ -302,14 +305,14 @@ async fn golden_logs_produce_identical_bytes() {
     let batches = newest
         .read("log")
         .into_iter()
-        .map(|it| Batch::decode(it).unwrap());
-    let logged = batches
+        .map(|item| Batch::decode(item).unwrap());
+    let logged_commands = batches
         .flat_map(|batch| batch.commands)
-        .filter_map(|it| it.command);
-    let logged: Vec<_> = logged.map(|kind| discriminant(&kind)).collect();
+        .filter_map(|item| item.command);
+    let logged_commands: Vec<_> = logged_commands.map(|kind| discriminant(&kind)).collect();
     for kind in command_generator::kinds() {
         assert!(
-            logged.contains(&discriminant(&kind)),
+            logged_commands.contains(&discriminant(&kind)),
             "a new command needs a new feature level: {kind:?}"
         );
     }

@@ -10,4 +10,4 @@ pub mod edge;
 mod golden_logs;
 pub mod node;
 #[cfg(test)]
-mod reference;
+mod reference_docs;

@@ -1,9 +1,9 @@
-//! The elements that clients may send each other through the server: those that speak only for
-//! their sender.
+//! The elements that clients may send each other through the server: those that make claims only on
+//! their sender's behalf.
 //!
-//! All others are stripped, because a client may attribute them to a server or a room, for example
-//! a claim that a moderator removed a message, or that it was sent earlier or by someone else. A
-//! new element is therefore forwarded only once it is listed here.
+//! All other elements are stripped, because a client may attribute them to a server or a room, for
+//! example a claim that a moderator removed a message, or that the message was sent earlier or by
+//! someone else. A new element is therefore forwarded only once it is listed here.
 
 use crate::xml::Element;
 use crate::{ns, xml};
@@ -135,7 +135,7 @@ pub(crate) fn unpack(
 mod tests {
     use super::*;
 
-    fn filtered(content: &str) -> String {
+    fn filter_xml(content: &str) -> String {
         let payload = format!("<payload xmlns='jabber:client'>{content}</payload>");
         let elements = unpack(&payload, is_allowed_in_message, 10_000);
         let mut text = String::new();
@@ -145,16 +145,17 @@ mod tests {
         text
     }
 
-    /// A group member cannot impersonate the room, nor a user the server. Covers the elements that
-    /// would do so, both at the top level and nested, and an unknown one.
+    /// A group member cannot impersonate the room, and a user cannot impersonate the server. Covers
+    /// the elements that would allow this, both at the top level and nested, as well as an unknown
+    /// element.
     #[test]
     fn only_allowlisted_elements_pass() {
         let retract = "<retract xmlns='urn:xmpp:message-retract:1' id='1.2'/>";
-        assert_eq!(filtered(retract), retract);
+        assert_eq!(filter_xml(retract), retract);
         let moderated = "<moderated xmlns='urn:xmpp:message-moderate:1'/>";
         let nested = retract.replace("/>", &format!(">{moderated}</retract>"));
-        assert_eq!(filtered(&nested), retract);
-        for forged in [
+        assert_eq!(filter_xml(&nested), retract);
+        for forged_element in [
             moderated,
             "<sent xmlns='urn:xmpp:carbons:2'/>",
             "<result xmlns='urn:xmpp:mam:2'/>",
@@ -166,7 +167,7 @@ mod tests {
             "<error type='cancel'/>",
             "<future xmlns='urn:xmpp:future:0'/>",
         ] {
-            assert_eq!(filtered(forged), "", "{forged}");
+            assert_eq!(filter_xml(forged_element), "", "{forged_element}");
         }
     }
 }

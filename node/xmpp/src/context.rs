@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use roost_base::types::{GROUP_PREFIX, UserId};
+use roost_base::ids::{GROUP_PREFIX, UserId};
 use roost_messaging::accounts::Accounts;
 use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::v1::{Code, Error};
@@ -107,7 +107,7 @@ pub(crate) fn resolve_user(xmpp: &Xmpp, address: &str) -> Result<UserId, Failure
 }
 
 pub(crate) fn accounts(xmpp: &Xmpp) -> Result<&Accounts, Failure> {
-    let reason = "the node waits for its cluster";
+    let reason = "the node is waiting for its cluster";
     let not_ready = |_| ("internal-server-error", reason.to_owned());
     Ok(&xmpp.services.sessions().map_err(not_ready)?.accounts)
 }

@@ -4,9 +4,9 @@ use bytes::BytesMut;
 use roost_proto::v1::{Envelope, Reference};
 
 use crate::iq::IqTarget;
-use crate::messages::ParsedMessage;
+use crate::message_translation::ParsedMessage;
 use crate::xml::{Item, Reader};
-use crate::{iq, messages, xml};
+use crate::{iq, message_translation, xml};
 
 const BYTES_MAX: usize = 4096;
 
@@ -37,7 +37,7 @@ pub fn xmpp_stream(input: &[u8]) {
             }
         }
         if let ParsedMessage::Message(message) =
-            messages::parse(&element, Some(Reference::default()))
+            message_translation::parse(&element, Some(Reference::default()))
         {
             let envelope = Envelope {
                 id: message.id,
@@ -45,10 +45,8 @@ pub fn xmpp_stream(input: &[u8]) {
                 body: message.body.into(),
                 ..Envelope::default()
             };
-            let delivered = messages::from_envelope(&envelope, "a@b", "c@d/e", BYTES_MAX);
-            let text = delivered
-                .map(|delivered| delivered.to_xml())
-                .unwrap_or_default();
+            let stanza = message_translation::from_envelope(&envelope, "a@b", "c@d/e", BYTES_MAX);
+            let text = stanza.map(|stanza| stanza.to_xml()).unwrap_or_default();
             assert!(xml::parse(&text, usize::MAX).is_ok(), "{text}");
         }
     }

@@ -1,19 +1,19 @@
-//! Files for XMPP clients, which upload and download through links without logging in (XEP-0363).
-//! They see native clients' files as such links (XEP-0066 and 0447), and native clients see their
-//! files as native ones.
+//! File sharing for XMPP clients, which upload and download through links without logging in
+//! (XEP-0363). XMPP clients see files from native clients as links (XEP-0066 and 0447), and native
+//! clients see files from XMPP clients as native files.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::percent_decode_str;
 use prost::Message as _;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::Kind;
 use roost_messaging::accounts::Identity;
 use roost_messaging::media::{NewFile, Purpose};
 use roost_proto::v1::{Envelope, File, Stanza};
 
 use crate::context::{Failure, Xmpp, to_failure};
-use crate::messages::Outgoing;
+use crate::message_translation::Outgoing;
 use crate::xml::Element;
 use crate::{allowlist, data_forms, ns};
 
@@ -37,7 +37,7 @@ pub(crate) async fn create_slot(
     request: &Element,
 ) -> Result<Element, Failure> {
     let media = xmpp.services.media().ok_or_else(|| {
-        let reason = "the node waits for its cluster";
+        let reason = "the node is waiting for its cluster";
         ("resource-constraint", reason.to_owned())
     })?;
     let field = |name| request.attribute(name).unwrap_or_default();
@@ -81,8 +81,8 @@ pub(crate) async fn attach_file(
         return outgoing;
     };
     // Boxed, because most messages never need this large future.
-    let sharing = Box::pin(share_upload(xmpp, identity, to, message, link.text()));
-    let Some(file) = sharing.await else {
+    let share_future = Box::pin(share_upload(xmpp, identity, to, message, link.text()));
+    let Some(file) = share_future.await else {
         return outgoing;
     };
     let stanza = Stanza {

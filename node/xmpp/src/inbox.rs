@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use prost::Message as _;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::{
     Cursor, Delivery, Incoming, LOST_RANGE_MIN, MessageSource, Presence, Subscription, notice_text,
 };
@@ -13,10 +13,12 @@ use roost_proto::v1::{Envelope, GroupNotice, Notice, notice};
 use uuid::Uuid;
 
 use crate::context::Xmpp;
-use crate::group_messages::{GroupSequencer, RoomState};
+use crate::group_sequencer::{GroupSequencer, RoomState};
 use crate::message_ids::{MessageIdMap, format_stanza_id};
 use crate::xml::Element;
-use crate::{allowlist, http_upload, messages, muc, ns, pubsub, relations, roster, xml};
+use crate::{
+    allowlist, http_upload, message_translation, muc, ns, pubsub, replies_and_edits, roster, xml,
+};
 
 /// Maximum number of received messages that the client can mark as read individually.
 const READABLE_MAX: usize = 256;
@@ -44,7 +46,7 @@ pub(crate) struct Inbox {
 /// A received message that the client can mark as read.
 struct ReadableMessage {
     source: MessageSource,
-    /// The ids by which clients refer to it.
+    /// The ids by which clients refer to the message.
     ids: [String; 2],
     cursor: Cursor,
 }
@@ -121,13 +123,14 @@ impl Inbox {
     }
 
     fn carbon(&mut self, envelope: &Envelope) -> Option<Element> {
-        let (own, peer) = (self.bare_jid.clone(), self.xmpp.address(&envelope.to));
+        let (own_jid, peer) = (self.bare_jid.clone(), self.xmpp.address(&envelope.to));
         let message_ref = envelope.message_ref.unwrap_or_default().into();
-        let sent = self.translate(envelope, (&envelope.to, message_ref), (&own, &peer))?;
-        Some(messages::carbon(
-            sent,
+        let sent_stanza =
+            self.translate(envelope, (&envelope.to, message_ref), (&own_jid, &peer))?;
+        Some(message_translation::carbon(
+            sent_stanza,
             envelope.sent_at_ms,
-            &own,
+            &own_jid,
             &self.full_jid,
         ))
     }
@@ -153,11 +156,11 @@ impl Inbox {
         match self.groups.room(group) {
             Some(RoomState::Joined) => self.delivered_stanza(envelope, location, &from),
             _ => {
-                let direct = Envelope {
+                let direct_envelope = Envelope {
                     group: String::new(),
                     ..envelope.clone()
                 };
-                self.delivered_stanza(&direct, location, &from)
+                self.delivered_stanza(&direct_envelope, location, &from)
             }
         }
     }
@@ -171,7 +174,7 @@ impl Inbox {
         let to = self.full_jid.clone();
         let message = self.translate(envelope, (chat, message_ref), (from, &to))?;
         let now_ms = (self.xmpp.services.context.wall_clock)();
-        Some(messages::with_delivery_metadata(
+        Some(message_translation::with_delivery_metadata(
             message,
             envelope,
             message_ref,
@@ -187,14 +190,18 @@ impl Inbox {
         (chat, message_ref): (&str, Cursor),
         (from, to): (&str, &str),
     ) -> Option<Element> {
-        let linked = http_upload::as_link_message(&self.xmpp, envelope);
+        let link_envelope = http_upload::as_link_message(&self.xmpp, envelope);
         let bytes_max = self.xmpp.stanza_bytes_max();
-        let message =
-            messages::from_envelope(linked.as_ref().unwrap_or(envelope), from, to, bytes_max)?;
-        let earlier = self.message_ids.related_message(chat, envelope);
+        let message = message_translation::from_envelope(
+            link_envelope.as_ref().unwrap_or(envelope),
+            from,
+            to,
+            bytes_max,
+        )?;
+        let related_message = self.message_ids.related_message(chat, envelope);
         let id = message.attribute("id").unwrap_or_default();
         self.message_ids.record(chat, envelope, message_ref, id);
-        relations::apply_relation(message, envelope, earlier, |user| {
+        replies_and_edits::apply_relation(message, envelope, related_message, |user| {
             if UserId::is_group(chat) {
                 self.xmpp.occupant(chat, user)
             } else {
@@ -205,12 +212,12 @@ impl Inbox {
 
     fn notice(&mut self, envelope: &Envelope) -> Vec<Element> {
         match decode_notice(envelope) {
-            Some(notice::Notice::ContactChanged(changed)) => {
-                roster::change_stanzas(&self.xmpp, changed, &self.bare_jid, &self.full_jid)
+            Some(notice::Notice::ContactChanged(change)) => {
+                roster::change_stanzas(&self.xmpp, change, &self.bare_jid, &self.full_jid)
             }
-            Some(notice::Notice::BlockChanged(changed)) if self.wants_block_pushes => {
-                let name = if changed.blocked { "block" } else { "unblock" };
-                let user = self.xmpp.address(&changed.user);
+            Some(notice::Notice::BlockChanged(change)) if self.wants_block_pushes => {
+                let name = if change.blocked { "block" } else { "unblock" };
+                let user = self.xmpp.address(&change.user);
                 let item = Element::new(ns::BLOCKING, "item").with("jid", user);
                 let push = Element::new(ns::CLIENT, "iq")
                     .with("type", "set")
@@ -221,28 +228,28 @@ impl Inbox {
             }
             Some(notice::Notice::BlockChanged(_) | notice::Notice::Read(_)) => Vec::new(),
             Some(notice::Notice::DeviceAdded(added)) if added.device == self.device => Vec::new(),
-            Some(notice::Notice::GroupChanged(changed)) => self.room_changed(&changed),
+            Some(notice::Notice::GroupChanged(change)) => self.room_changed(&change),
             _ => vec![self.server_message(&notice_text(envelope))],
         }
     }
 
     /// Returns the stanzas for a group change: the change itself for a client in the room, and a
     /// bookmark update for new and former members.
-    fn room_changed(&mut self, changed: &GroupNotice) -> Vec<Element> {
-        let (group, own) = (&changed.group, self.user.as_str());
-        let includes_user = |users: &[String]| users.iter().any(|user| user == own);
+    fn room_changed(&mut self, change: &GroupNotice) -> Vec<Element> {
+        let (group, own_user) = (&change.group, self.user.as_str());
+        let includes_user = |users: &[String]| users.iter().any(|user| user == own_user);
         let mut stanzas = match self.groups.room(group) {
             Some(RoomState::Joined) => {
-                muc::change_stanzas(&self.xmpp, changed, own, &self.full_jid)
+                muc::change_stanzas(&self.xmpp, change, own_user, &self.full_jid)
             }
             _ => Vec::new(),
         };
         let room = self.xmpp.address(group);
-        if includes_user(&changed.added) {
-            let bookmark = muc::bookmark(room, &changed.name, own);
+        if includes_user(&change.added) {
+            let bookmark = muc::bookmark(room, &change.name, own_user);
             let event = pubsub::items_event(&self.xmpp, &self.user, ns::BOOKMARKS, vec![bookmark]);
             stanzas.push(event.with("to", &*self.full_jid));
-        } else if includes_user(&changed.removed) {
+        } else if includes_user(&change.removed) {
             let retraction = Element::new(ns::PUBSUB_EVENT, "retract").with("id", room);
             let items = Element::new(ns::PUBSUB_EVENT, "items").with("node", ns::BOOKMARKS);
             let event = pubsub::event_message(&self.xmpp, &self.user, items.with_child(retraction));
@@ -265,11 +272,12 @@ impl Inbox {
     /// and its cursor in the queue.
     pub(crate) fn find_readable(&self, from: &str, id: &str) -> (MessageSource, Cursor) {
         let mut readable = self.readable.iter().rev();
-        let readable =
-            readable.find(|it| it.source.name() == from && it.ids.iter().any(|it| it == id));
-        // An unknown message arrived before this stream, or long ago.
-        readable.map_or((from.into(), self.start_cursor), |it| {
-            (it.source.clone(), it.cursor)
+        let readable = readable
+            .find(|item| item.source.name() == from && item.ids.iter().any(|item| item == id));
+        // If the message is unknown, it arrived before this stream began or is too old to be
+        // tracked.
+        readable.map_or((from.into(), self.start_cursor), |item| {
+            (item.source.clone(), item.cursor)
         })
     }
 }
@@ -292,13 +300,13 @@ pub(crate) fn contact_change(incoming: &Incoming) -> Option<ContactChange> {
         return None;
     };
     match decode_notice(&notice.envelope)? {
-        notice::Notice::ContactChanged(changed) => {
-            let allowed = changed.action() == Subscription::Subscribed;
-            let contact = changed.contact.filter(|_| allowed);
+        notice::Notice::ContactChanged(change) => {
+            let is_allowed = change.action() == Subscription::Subscribed;
+            let contact = change.contact.filter(|_| is_allowed);
             contact.map(|contact| ContactChange::Allowed(contact.user))
         }
-        notice::Notice::BlockChanged(changed) => {
-            Some(ContactChange::Blocked(changed.user, changed.blocked))
+        notice::Notice::BlockChanged(change) => {
+            Some(ContactChange::Blocked(change.user, change.blocked))
         }
         _ => None,
     }
@@ -398,9 +406,9 @@ mod tests {
     fn relayed_iq_carries_real_sender() {
         let text = "<iq xmlns='jabber:client' type='get' id='1' from='forged' to='x'><ping \
              xmlns='urn:xmpp:ping'/></iq>";
-        let relayed = relayed_iq(text, "a@b/1", "c@b/d", 1000).unwrap();
-        assert_eq!(relayed.attribute("from"), Some("a@b/1"));
-        assert!(relayed.child(ns::PING, "ping").is_some());
+        let stanza = relayed_iq(text, "a@b/1", "c@b/d", 1000).unwrap();
+        assert_eq!(stanza.attribute("from"), Some("a@b/1"));
+        assert!(stanza.child(ns::PING, "ping").is_some());
         for invalid in [
             text.replace("iq", "message"),
             text.replace("get", "other"),

@@ -12,36 +12,36 @@
 //! A stream uses these modules:
 //!
 //! - [`context`] provides the domain's addresses and access to the node's services.
-//! - [`messages`] translates between stanzas and envelopes, and [`inbox`] translates queue entries
+//! - [`message_translation`] translates between stanzas and envelopes, and [`inbox`] translates queue entries
 //!   and other users' events. [`allowlist`] lists what clients may send each other, and
 //!   [`http_upload`] turns files into links.
-//! - [`relations`] translates replies, reactions, edits and deletions, and [`message_ids`] finds
+//! - [`replies_and_edits`] translates replies, reactions, edits and deletions, and [`message_ids`] finds
 //!   the message that they refer to.
 //! - [`iq`] parses IQ requests to the server. [`roster`] handles those for contacts, [`pubsub`]
 //!   those for published items, and [`muc`] those for groups. [`vcard`] and [`data_forms`] build
 //!   parts of the responses.
 //! - [`pending_stanzas`] counts the client's stanzas that have an outcome, and [`unacked`] tracks
 //!   what the client has not acknowledged (XEP-0198). [`receipts`] waits for receipts.
-//!   [`group_messages`] orders group messages.
+//!   [`group_sequencer`] orders group messages.
 //!
-//! `docs/XMPP.md` lists the supported features.
+//! `docs/XMPP_OFFSET.md` lists the supported features.
 
 mod allowlist;
 mod context;
 mod data_forms;
-mod group_messages;
+mod group_sequencer;
 mod http_upload;
 mod inbox;
 mod iq;
 mod login;
 mod message_ids;
-mod messages;
+mod message_translation;
 mod muc;
 mod ns;
 mod pending_stanzas;
 mod pubsub;
 mod receipts;
-mod relations;
+mod replies_and_edits;
 mod roster;
 mod scram;
 mod server;

@@ -32,14 +32,14 @@ pub(crate) struct Login {
     /// The cursor that the device has already acknowledged.
     pub(crate) cursor: Cursor,
     /// The last entry in the user's queue.
-    pub(crate) newest: Cursor,
+    pub(crate) newest_cursor: Cursor,
 }
 
 /// The SASL condition of a failed login, and its text.
 type SaslFailure = (&'static str, &'static str);
 
-/// Authenticates a device by password, and then offers resource binding and stream resumption.
-/// `first` is the client's response to the features, if they have already been offered.
+/// Authenticates a device by password, and then offers resource binding and stream resumption. If
+/// the stream features have already been offered, `first` is the client's response to them.
 pub(crate) async fn log_in(
     xmpp: &Xmpp,
     wire: &mut impl Transport,
@@ -49,7 +49,8 @@ pub(crate) async fn log_in(
     if first.is_none() {
         offer_features(xmpp, wire, [mechanisms()]).await?;
     }
-    let not_ready = |_| CloseReason::error("system-shutdown", "the node waits for its cluster");
+    let not_ready =
+        |_| CloseReason::error("system-shutdown", "the node is waiting for its cluster");
     let accounts = &xmpp.services.sessions().map_err(not_ready)?.accounts;
     let login = authenticate(xmpp, wire, accounts, connection, first).await?;
     wire.restart(xmpp.stanza_bytes_max());
@@ -162,7 +163,7 @@ async fn authenticate(
                     identity,
                     key,
                     cursor,
-                    newest: Cursor {
+                    newest_cursor: Cursor {
                         seq: authenticated.newest_seq,
                         ..cursor
                     },
@@ -248,7 +249,7 @@ async fn send_challenge(
     Ok(is_response.then(|| decode_step(&response)).flatten())
 }
 
-/// Decodes the base64 text of a SASL step, where "=" stands for an empty one.
+/// Decodes the base64 text of a SASL step, where "=" stands for empty data.
 fn decode_step(step: &Element) -> Option<String> {
     let text = step.text();
     let text = match text.trim() {

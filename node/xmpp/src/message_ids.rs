@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use roost_base::types::{MESSAGE_ID_BYTES_MAX, UserId};
+use roost_base::ids::{MESSAGE_ID_BYTES_MAX, UserId};
 use roost_client::{Cursor, message_file};
 use roost_proto::v1::{Envelope, Reference, Relation};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,8 @@ use tokio::time::Instant;
 /// Maximum number of id mappings per device. The oldest one is evicted.
 const MAPPINGS_MAX: usize = 256;
 
-/// Maximum number of id mappings per chat, so that a busy chat cannot evict all the others.
+/// Maximum number of id mappings per chat, so that a busy chat cannot evict the mappings of all
+/// other chats.
 const CHAT_MAPPINGS_MAX: usize = 64;
 
 /// Delay before an open stream saves new mappings. It is long because a full note is about 40 KB.
@@ -26,7 +27,7 @@ const SAVE_DELAY: Duration = Duration::from_secs(5 * 60);
 #[derive(Debug, Default)]
 pub(crate) struct MessageIdMap {
     mappings: VecDeque<IdMapping>,
-    /// Whether the previous stream's note has been loaded. It is not overwritten before then.
+    /// Whether the previous stream's note has been loaded. The note is not overwritten until then.
     is_restored: bool,
     /// Time of the first unsaved change to `mappings`.
     changed_at: Option<Instant>,
@@ -45,11 +46,11 @@ struct IdMapping {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum ContentKind {
     Text,
-    /// Never corrected: a correction would replace the file's link, whereas an edit changes only
-    /// the caption.
+    /// A file message. It is never corrected, because an XMPP correction would replace the file's
+    /// link, whereas an edit changes only the caption.
     File,
-    /// Maps to the ref of the edited message, because some apps refer to a message by its latest
-    /// correction.
+    /// An edit. Its id maps to the ref of the edited message, because some apps refer to a message
+    /// by its latest correction.
     Edit,
 }
 
@@ -74,8 +75,8 @@ impl MessageIdMap {
         let (kind, message_ref) =
             match relates_to.map(|relates_to| (relates_to.relation(), relates_to.message_ref)) {
                 Some((Relation::Reaction | Relation::Deletion, _)) => return,
-                Some((Relation::Edit, edited)) => {
-                    (ContentKind::Edit, edited.unwrap_or_default().into())
+                Some((Relation::Edit, edited_ref)) => {
+                    (ContentKind::Edit, edited_ref.unwrap_or_default().into())
                 }
                 _ if message_file(envelope).is_some() => (ContentKind::File, message_ref),
                 _ => (ContentKind::Text, message_ref),
@@ -97,7 +98,10 @@ impl MessageIdMap {
             return;
         }
         if self.in_chat(&mapping.chat).count() == CHAT_MAPPINGS_MAX {
-            let oldest = self.mappings.iter().position(|it| it.chat == mapping.chat);
+            let oldest = self
+                .mappings
+                .iter()
+                .position(|existing| existing.chat == mapping.chat);
             self.mappings.remove(oldest.unwrap_or_default());
         } else if self.mappings.len() == MAPPINGS_MAX {
             self.mappings.pop_front();
@@ -200,8 +204,11 @@ impl MessageIdMap {
     /// ones.
     pub(crate) fn restore(&mut self, note: &str) {
         self.is_restored = true;
-        let older: Vec<IdMapping> = serde_json::from_str(note).unwrap_or_default();
-        for mapping in older.into_iter().chain(std::mem::take(&mut self.mappings)) {
+        let saved_mappings: Vec<IdMapping> = serde_json::from_str(note).unwrap_or_default();
+        for mapping in saved_mappings
+            .into_iter()
+            .chain(std::mem::take(&mut self.mappings))
+        {
             self.insert(mapping);
         }
     }

@@ -1,11 +1,10 @@
 //! Exposes groups as multi-user chat rooms (XEP-0045).
 //!
-//! The group `group.NAME` is the room `NAME@groups.DOMAIN`. Every member is an
-//! occupant, connected or not, because messages reach all of them. A member's [`nickname`] is their
-//! phone number. Only members may join. A client discovers its rooms through its bookmarks
-//! (XEP-0402).
+//! The group `group.NAME` is the room `NAME@groups.DOMAIN`. Every member is an occupant, connected
+//! or not, because messages reach all of them. A member's [`nickname`] is their phone number. Only
+//! members may join. A client discovers its rooms through its bookmarks (XEP-0402).
 
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_messaging::accounts::Identity;
 use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest, Group, GroupAvatar};
 use roost_proto::peer::PublishedItem;
@@ -53,8 +52,8 @@ pub(crate) fn parse(payload: &Element, kind: &str) -> Option<RoomRequest> {
             RoomRequest::Members(text(items().next()?, "affiliation"))
         }
         ("set", ns::MUC_ADMIN, "query") => {
-            let requested = items().map(|item| (text(item, "jid"), text(item, "affiliation")));
-            RoomRequest::SetMembers(requested.collect())
+            let affiliations = items().map(|item| (text(item, "jid"), text(item, "affiliation")));
+            RoomRequest::SetMembers(affiliations.collect())
         }
         ("get", ns::MUC_OWNER, "query") => RoomRequest::Settings,
         ("set", ns::MUC_OWNER, "query") => {
@@ -109,13 +108,15 @@ pub(crate) async fn handle(
                 ..ChangeGroupRequest::default()
             }
         }
-        RoomRequest::SetMembers(requested) => affiliation_change(xmpp, &existing, &requested)?,
+        RoomRequest::SetMembers(affiliations) => {
+            affiliation_change(xmpp, &existing, &affiliations)?
+        }
         RoomRequest::SetSettings(fields) => {
             let value = |name| {
                 let mut fields = fields.iter();
                 fields
                     .find(|(existing, _)| existing == name)
-                    .map(|(_, it)| it)
+                    .map(|(_, field_value)| field_value)
             };
             ChangeGroupRequest {
                 name: value(NAME_FIELD).cloned().unwrap_or_default(),
@@ -151,13 +152,13 @@ pub(crate) async fn change_group(
 fn affiliation_change(
     xmpp: &Xmpp,
     group: &Group,
-    requested: &[(String, String)],
+    affiliations: &[(String, String)],
 ) -> Result<ChangeGroupRequest, Failure> {
-    if requested.len() > NAMES_MAX {
+    if affiliations.len() > NAMES_MAX {
         return Err(("not-acceptable", "too many users in one request".to_owned()));
     }
     let mut change = ChangeGroupRequest::default();
-    for (address, affiliation) in requested {
+    for (address, affiliation) in affiliations {
         let user = resolve_user(xmpp, address)?.to_string();
         let member = group.members.iter().find(|member| member.user == user);
         let role = match &affiliation[..] {
@@ -197,41 +198,42 @@ pub(crate) async fn join(
     let accounts = accounts(xmpp)?;
     let address = presence.attribute("to").unwrap_or_default();
     let group = resolve_user(xmpp, address)?;
-    let (existing, is_new) = match accounts.group(caller, group.as_str()).await {
+    let (group_state, is_new) = match accounts.group(caller, group.as_str()).await {
         Err(error) if error.code() == Code::NotFound => {
             let request = CreateGroupRequest {
                 group: group.to_string(),
                 name: local_part(&group).to_owned(),
                 members: Vec::new(),
             };
-            let created = accounts.create_group(caller, request).await;
-            let created = created.map_err(|error| match error.code() {
+            let new_group = accounts.create_group(caller, request).await;
+            let new_group = new_group.map_err(|error| match error.code() {
                 Code::AlreadyExists => (
                     "registration-required",
                     "only members may join this room".to_owned(),
                 ),
                 _ => to_failure(error),
             });
-            (created?, true)
+            (new_group?, true)
         }
-        existing => (existing.map_err(to_failure)?, false),
+        group_state => (group_state.map_err(to_failure)?, false),
     };
     let own_user = caller.user.as_str();
     let nickname = address.split_once('/').map_or("", |(_, nickname)| nickname);
     let mut codes = vec![SELF_PRESENCE];
     codes.extend(is_new.then_some("201"));
     codes.extend((nickname != context::nickname(own_user)).then_some("210"));
-    let others = existing.members.iter();
-    let others = others.filter(|member| member.user != own_user && !member.is_invited);
-    let own_member = existing
+    let other_members = group_state.members.iter();
+    let other_members =
+        other_members.filter(|member| member.user != own_user && !member.is_invited);
+    let own_member = group_state
         .members
         .iter()
         .filter(|member| member.user == own_user);
-    let mut stanzas: Vec<Element> = others
-        .map(|member| occupant_presence(xmpp, &existing, member, full_jid, &[]))
+    let mut stanzas: Vec<Element> = other_members
+        .map(|member| occupant_presence(xmpp, &group_state, member, full_jid, &[]))
         .collect();
     stanzas.extend(
-        own_member.map(|member| occupant_presence(xmpp, &existing, member, full_jid, &codes)),
+        own_member.map(|member| occupant_presence(xmpp, &group_state, member, full_jid, &codes)),
     );
     let subject = Element::new(ns::CLIENT, "message")
         .with("type", "groupchat")
@@ -239,7 +241,7 @@ pub(crate) async fn join(
         .with("to", full_jid)
         .with_child(Element::new(ns::CLIENT, "subject"));
     stanzas.push(subject);
-    Ok((group, existing.newest_seq, stanzas))
+    Ok((group, group_state.newest_seq, stanzas))
 }
 
 /// Status code that marks the client's own presence.
@@ -281,15 +283,15 @@ pub(crate) fn change_stanzas(
             &[]
         }
     };
-    let added = notice.added.iter().map(|user| GroupMember {
+    let added_members = notice.added.iter().map(|user| GroupMember {
         user: user.clone(),
         role: GroupRole::Member.into(),
         ..GroupMember::default()
     });
-    let presences = added.chain(notice.roles.iter().cloned());
+    let presences = added_members.chain(notice.roles.iter().cloned());
     let presences = presences
         .map(|member| occupant_presence(xmpp, &group, &member, full_jid, codes(&member.user)));
-    let removed = notice.removed.iter().map(|user| {
+    let leave_presences = notice.removed.iter().map(|user| {
         let removed_code = (notice.by != *user).then_some("321");
         let codes: Vec<_> = removed_code
             .into_iter()
@@ -304,7 +306,7 @@ pub(crate) fn change_stanzas(
         .with("from", xmpp.address(&notice.group))
         .with("to", full_jid)
         .with_child(settings);
-    presences.chain(removed).chain([settings]).collect()
+    presences.chain(leave_presences).chain([settings]).collect()
 }
 
 /// Returns the JIDs and names of the user's rooms.
@@ -458,6 +460,6 @@ fn affiliation_of(role: GroupRole) -> &'static str {
 /// Returns the group's id without its prefix, as used in the room's JID.
 fn local_part(group: &UserId) -> &str {
     let name = group.as_str();
-    name.strip_prefix(roost_base::types::GROUP_PREFIX)
+    name.strip_prefix(roost_base::ids::GROUP_PREFIX)
         .unwrap_or(name)
 }

@@ -1,7 +1,8 @@
 //! Tracks a client's stanzas until they complete.
 //!
 //! Stanzas are handled concurrently, because any of them may depend on an unresponsive shard. They
-//! are counted in order (XEP-0198), because the client resends everything after the count.
+//! are counted as handled in order (XEP-0198), because the client resends every stanza after the
+//! reported count.
 
 use std::collections::BTreeSet;
 

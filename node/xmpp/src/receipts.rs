@@ -39,7 +39,7 @@ pub(crate) struct SentMessage {
 pub(crate) struct StatusUpdate {
     pub(crate) message: SentMessage,
     /// The status that was awaited.
-    pub(crate) awaited: Status,
+    pub(crate) target_status: Status,
     pub(crate) response: SendResult,
     /// Input for [`ReceiptTracker::retain_until_acked`].
     pub(crate) pending: PendingReceipt,
@@ -89,8 +89,8 @@ impl ReceiptTracker {
         }
     }
 
-    /// Tracks a message until it is delivered or, if it `is_delivered` already, until it is read.
-    /// Does nothing unless the client requested a receipt or marker that is still outstanding.
+    /// Tracks a message until it is delivered or, if `is_delivered` is set, until it is read. Does
+    /// nothing unless the client requested a receipt or marker that is still outstanding.
     pub(crate) fn track(
         &mut self,
         message: SentMessage,
@@ -115,12 +115,13 @@ impl ReceiptTracker {
             return;
         }
         let (client, number) = (Arc::clone(&self.client), self.next_number);
-        let awaited = awaited_status(&pending);
+        let target_status = awaited_status(&pending);
         self.next_number += 1;
         self.pending.insert(number, pending);
         self.changed_at.get_or_insert_with(Instant::now);
-        let future =
-            async move { Completion::Status(number, client.wait_status(&response, awaited).await) };
+        let future = async move {
+            Completion::Status(number, client.wait_status(&response, target_status).await)
+        };
         self.in_flight.push(future.boxed());
     }
 
@@ -158,7 +159,7 @@ impl ReceiptTracker {
             };
             if let Some(pending) = self.remove_pending(number) {
                 return Some(StatusUpdate {
-                    awaited: awaited_status(&pending),
+                    target_status: awaited_status(&pending),
                     message: pending.message.clone(),
                     response,
                     pending,
@@ -201,14 +202,14 @@ impl ReceiptTracker {
     pub(crate) fn take_note(&mut self) -> Option<String> {
         self.changed_at.take()?;
         let unacked = self.unacked.iter().map(|(_, pending)| pending);
-        let newest = self.pending.values().rev().chain(unacked).take(SAVED_MAX);
-        let newest: Vec<&PendingReceipt> = newest.collect();
-        if !self.has_note && newest.is_empty() {
+        let newest_receipts = self.pending.values().rev().chain(unacked).take(SAVED_MAX);
+        let newest_receipts: Vec<&PendingReceipt> = newest_receipts.collect();
+        if !self.has_note && newest_receipts.is_empty() {
             return None;
         }
-        self.has_note = !newest.is_empty();
+        self.has_note = !newest_receipts.is_empty();
         if self.has_note {
-            serde_json::to_string(&newest).ok()
+            serde_json::to_string(&newest_receipts).ok()
         } else {
             Some(String::new())
         }
@@ -217,8 +218,8 @@ impl ReceiptTracker {
     /// Resumes tracking the messages in a previous stream's note.
     pub(crate) fn restore(&mut self, note: &str) {
         self.has_note |= !note.is_empty();
-        let saved: Vec<PendingReceipt> = serde_json::from_str(note).unwrap_or_default();
-        for pending in saved.into_iter().rev() {
+        let saved_receipts: Vec<PendingReceipt> = serde_json::from_str(note).unwrap_or_default();
+        for pending in saved_receipts.into_iter().rev() {
             let response = SendResult::from(pending.accepted.clone());
             self.await_status(pending, response);
         }

@@ -153,8 +153,8 @@ pub(crate) async fn pending_subscription_requests(xmpp: &Xmpp, caller: &Identity
         Err(_) => return Vec::new(),
     };
     let contacts = contacts.unwrap_or_default().contacts.into_iter();
-    let pending = contacts.filter(|contact| contact.is_pending_in);
-    pending
+    let pending_contacts = contacts.filter(|contact| contact.is_pending_in);
+    pending_contacts
         .map(|contact| {
             let from = xmpp.address(&contact.user);
             subscription_presence(
@@ -231,12 +231,12 @@ fn roster_result(
     contacts: &[Contact],
     client_version: Option<&str>,
 ) -> Option<Element> {
-    let listed = || contacts.iter().filter(|contact| contact.is_listed);
-    let rows: Vec<u8> = listed()
+    let listed_contacts = || contacts.iter().filter(|contact| contact.is_listed);
+    let rows: Vec<u8> = listed_contacts()
         .flat_map(Contact::encode_length_delimited_to_vec)
         .collect();
     let version = format!("{:016x}", xxh3_64(&rows));
-    let items = listed().map(|contact| roster_item(xmpp, contact));
+    let items = listed_contacts().map(|contact| roster_item(xmpp, contact));
     (client_version != Some(&*version)).then(|| {
         Element::new(ns::ROSTER, "query")
             .with("ver", version)

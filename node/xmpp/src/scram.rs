@@ -2,8 +2,8 @@
 //! it.
 //!
 //! A user has one password per device, but a client identifies only the user, so the proof is
-//! checked against all of them. All functions are pure: [`login`](crate::login) exchanges the
-//! messages.
+//! checked against all of the user's passwords. All functions are pure: [`login`](crate::login)
+//! exchanges the messages.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,7 +14,8 @@ use roost_proto::storage::Device;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ClientFirst {
     pub(crate) user: String,
-    /// The message's header, which negotiates channel binding. This server does not offer it.
+    /// The message's header, which negotiates channel binding. This server does not offer channel
+    /// binding.
     gs2_header: String,
     nonce: String,
     /// The rest of the message, `client-first-message-bare`.
@@ -29,7 +30,7 @@ pub(crate) struct Challenge {
     client_first_bare: String,
 }
 
-/// The device whose password the client has proved to know.
+/// The result of a valid proof, which identifies the device whose password the client knows.
 pub(crate) struct Proof {
     pub(crate) device: u32,
     /// The device's key.
@@ -82,12 +83,12 @@ impl Challenge {
         let auth_message = format!("{},{},{without_proof}", self.client_first_bare, self.text);
         // ClientKey = ClientProof XOR HMAC(StoredKey, AuthMessage) (RFC 5802, section 3).
         devices.iter().find_map(|device| {
-            let stored = Hash::from_stored(&device.key_hash)?;
-            let mut key = hmac_sha256(stored.as_bytes(), auth_message.as_bytes());
+            let stored_key = Hash::from_stored(&device.key_hash)?;
+            let mut key = hmac_sha256(stored_key.as_bytes(), auth_message.as_bytes());
             for (byte, proof) in key.iter_mut().zip(proof) {
                 *byte ^= proof;
             }
-            (Hash::of(&key) == stored).then(|| {
+            (Hash::of(&key) == stored_key).then(|| {
                 let signature = hmac_sha256(&device.server_key, auth_message.as_bytes());
                 Proof {
                     device: device.device,
@@ -148,16 +149,16 @@ mod tests {
         };
         assert_eq!(matched_device(&client_final(&challenge, "two")), Some(7));
         assert_eq!(matched_device(&client_final(&challenge, "three")), None);
-        let valid = client_final(&challenge, "one");
-        let proof = challenge.verify(&valid, &devices).unwrap();
+        let valid_message = client_final(&challenge, "one");
+        let proof = challenge.verify(&valid_message, &devices).unwrap();
         assert_eq!(proof.key, PasswordKeys::derive(USER, "one").client);
-        for invalid in [
-            valid.replace("abcdef", "abcdeg"),
-            valid.replace("biws", "eSws"),
-            valid.replace(",p=", ""),
+        for invalid_message in [
+            valid_message.replace("abcdef", "abcdeg"),
+            valid_message.replace("biws", "eSws"),
+            valid_message.replace(",p=", ""),
             String::new(),
         ] {
-            assert_eq!(matched_device(&invalid), None, "{invalid}");
+            assert_eq!(matched_device(&invalid_message), None, "{invalid_message}");
         }
     }
 

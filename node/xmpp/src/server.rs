@@ -125,7 +125,8 @@ impl XmppServer {
         if transport.flush().await.is_err() {
             return;
         }
-        // Bytes that follow the request would be treated as if they had been encrypted.
+        // Plaintext bytes that follow the STARTTLS request must not be accepted, because they would
+        // be treated as if they had been encrypted.
         if let Some(stream) = transport.into_stream() {
             Box::pin(self.serve_tls(stream, tls, connection)).await;
         }
@@ -163,12 +164,13 @@ impl XmppServer {
         connection: &Connection,
         first: Option<Element>,
     ) {
-        let opening = Box::pin(self.open_stream(&mut transport, connection, first));
+        let open_future = Box::pin(self.open_stream(&mut transport, connection, first));
         let timed_out = |_| Err(CloseReason::error("connection-timeout", "login timed out"));
-        let opened = timeout(HELLO_TIMEOUT, opening).await;
-        match opened.unwrap_or_else(timed_out) {
+        let result = timeout(HELLO_TIMEOUT, open_future).await;
+        match result.unwrap_or_else(timed_out) {
             Ok(mut stream) => {
-                // A resumed stream's session pinned only its first connection.
+                // Pin this connection too, because a resumed stream's session pinned only its first
+                // connection.
                 let _pinned = connection.pin();
                 let reason = Box::pin(stream.serve(&mut transport)).await;
                 if reason == CloseReason::ConnectionLost {

@@ -37,7 +37,7 @@ impl From<ReadError> for CloseReason {
     }
 }
 
-/// Converts the cluster's reason for not serving the device to a stream error.
+/// Converts the error with which the cluster rejects or closes a session to a stream error.
 impl From<Error> for CloseReason {
     fn from(error: Error) -> Self {
         let condition = match error.code() {

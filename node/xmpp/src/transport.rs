@@ -24,8 +24,8 @@ use crate::{ns, xml};
 /// Maximum size of an element before login, when it carries only names and a password.
 pub(crate) const PRE_AUTH_BYTES_MAX: usize = 8 * 1024;
 
-/// Maximum bytes buffered for a client that is not reading. At the limit, the server stops reading
-/// its requests and adds no more messages.
+/// Maximum number of bytes buffered for a client that is not reading. At the limit, the server
+/// stops reading the client's requests and queues no more messages.
 const OUTPUT_BYTES_MAX: usize = 256 * 1024;
 
 /// Timeout for flushing the final bytes to a client.
@@ -153,7 +153,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Transport for TcpTransport<S> {
                 self.input = BytesMut::new();
             }
             let keep_alive_at = self.keep_alive_at;
-            let reading = poll_fn(|cx| {
+            let read_future = poll_fn(|cx| {
                 if let Poll::Ready(Err(error)) = self.poll_flush(cx) {
                     return Poll::Ready(Err(error));
                 }
@@ -163,7 +163,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Transport for TcpTransport<S> {
                     false => Poll::Pending,
                 }
             });
-            match timeout_at(keep_alive_at, reading).await {
+            match timeout_at(keep_alive_at, read_future).await {
                 Ok(read) => read?,
                 Err(_) => {
                     self.keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
@@ -355,7 +355,8 @@ mod tests {
     /// The idle timeout in Debian's HAProxy configuration.
     const PROXY_TIMEOUT: Duration = Duration::from_secs(50);
 
-    /// Skips the first bytes, then expects `keepalive` repeatedly before a proxy times out.
+    /// Skips the initial output, then asserts that `keepalive` arrives repeatedly, each time before
+    /// a proxy would time out.
     async fn expect_keepalives(mut client: DuplexStream, keepalive: &[u8]) {
         let mut buffer = [0; 1024];
         assert!(client.read(&mut buffer).await.unwrap() > 0);
@@ -384,8 +385,8 @@ mod tests {
                 .on_upgrade(async |socket| drop(WebSocketTransport::new(socket).next(true).await))
         });
         let service = TowerToHyperService::new(routes);
-        let serving = Builder::new().serve_connection(TokioIo::new(server), service);
-        tokio::spawn(serving.with_upgrades());
+        let connection = Builder::new().serve_connection(TokioIo::new(server), service);
+        tokio::spawn(connection.with_upgrades());
         let request = "GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\
                        Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a2V5\r\n\r\n";
         client.write_all(request.as_bytes()).await.unwrap();

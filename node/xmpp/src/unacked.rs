@@ -27,7 +27,7 @@ pub(crate) struct Unacked {
     sent: u64,
     acked: u64,
     /// Number of stanzas sent before XEP-0198 was enabled.
-    uncounted: Option<u64>,
+    sent_before_enable: Option<u64>,
     /// Entries in queue order, each with the number of the stanza that carried it, or `None` until
     /// it is delivered.
     entries: VecDeque<(Option<u64>, Cursor)>,
@@ -44,12 +44,12 @@ struct ReplayBuffer {
 impl Unacked {
     /// Enables stanza counting (XEP-0198, section 3), and also resumption if `is_resumable` is set.
     pub(crate) fn enable(&mut self, is_resumable: bool) {
-        self.uncounted = Some(self.sent);
+        self.sent_before_enable = Some(self.sent);
         self.replay = is_resumable.then(ReplayBuffer::default);
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
-        self.uncounted.is_some()
+        self.sent_before_enable.is_some()
     }
 
     /// Whether all unacknowledged stanzas can be resent.
@@ -92,13 +92,13 @@ impl Unacked {
         self.entries.push_back((None, cursor));
     }
 
-    /// Records that the last stanza sent completes the entry. An entry that is hidden from the
-    /// client has no stanza, and waits only for earlier entries.
+    /// Records that the entry has been fully delivered as of the last stanza sent. An entry that is
+    /// hidden from the client has no stanza, so its ack depends only on earlier entries.
     pub(crate) fn record_delivered(&mut self, cursor: Cursor, has_stanza: bool) {
-        let found = self
+        let search_result = self
             .entries
             .binary_search_by_key(&cursor, |(_, position)| *position);
-        if let Some((stanza, _)) = found
+        if let Some((stanza, _)) = search_result
             .ok()
             .and_then(|position| self.entries.get_mut(position))
         {
@@ -143,10 +143,10 @@ impl Unacked {
     /// # Errors
     /// Fails if the client has counted more stanzas than were sent.
     pub(crate) fn ack_count(&mut self, count: u32) -> Result<Option<Cursor>, ()> {
-        let uncounted = self.uncounted.ok_or(())?;
-        let before = self.acked.saturating_sub(uncounted);
-        let delta = count.wrapping_sub(before as u32);
-        let up_to = uncounted + before + u64::from(delta);
+        let sent_before_enable = self.sent_before_enable.ok_or(())?;
+        let previous_count = self.acked.saturating_sub(sent_before_enable);
+        let delta = count.wrapping_sub(previous_count as u32);
+        let up_to = sent_before_enable + previous_count + u64::from(delta);
         if up_to <= self.sent {
             Ok(self.ack(up_to))
         } else {
@@ -223,7 +223,7 @@ mod tests {
         unacked.record_delivered(cursor(2), false);
         assert_eq!(unacked.ack(0), None);
         assert_eq!(unacked.ack(1), Some(cursor(2)));
-        // A presence, which belongs to no entry.
+        // A presence stanza, which does not belong to any entry.
         unacked.sent(stanza(2));
         unacked.record_entry(cursor(3));
         unacked.record_delivered(cursor(3), false);
@@ -254,7 +254,7 @@ mod tests {
         let mut unacked = Unacked {
             sent: u64::from(u32::MAX) + 3,
             acked: u64::from(u32::MAX),
-            uncounted: Some(0),
+            sent_before_enable: Some(0),
             entries: [(Some(u64::from(u32::MAX) + 2), cursor(7))].into(),
             replay: None,
         };

@@ -1,6 +1,6 @@
 /**
- * Registers the service worker that caches the app, and offers an update once it has the next
- * build.
+ * Registers the service worker that caches the app, and offers an update once a newer build has
+ * been downloaded.
  */
 
 import { useSyncExternalStore } from 'react'
@@ -11,8 +11,8 @@ const listeners = new Set<() => void>()
 export async function registerServiceWorker(): Promise<void> {
   const workers = navigator.serviceWorker
   if (!workers) return
-  // This build's files are deleted when the next worker activates, even if another tab triggered
-  // that.
+  // Reload when the next worker activates, even if another tab triggered the update, because
+  // activation deletes this build's cached files.
   workers.addEventListener('controllerchange', () => location.reload())
   const registration = await workers.register('worker.js')
   const checkWaiting = (): void => {
@@ -23,7 +23,8 @@ export async function registerServiceWorker(): Promise<void> {
   registration.addEventListener('updatefound', watch)
   watch()
   checkWaiting()
-  // An installed app can stay open for weeks.
+  // Check for updates whenever the app becomes visible, because an installed app can stay open for
+  // weeks.
   document.addEventListener('visibilitychange', () => {
     if (!document.hidden && navigator.onLine) registration.update().catch(console.warn)
   })

@@ -41,11 +41,17 @@ export function shortName(id: string, profile: CachedProfile | undefined): strin
 export const isTrusted = (id: string, profile: CachedProfile | undefined): boolean =>
   isServiceAccount(id) || Boolean(profile?.isContact || profile?.isSubscribed)
 
-/** Cyrillic and Greek letters can be confused with Latin ones (Unicode TS #39, section 5). */
+/**
+ * Whether a name mixes Latin letters with Cyrillic or Greek ones, which can look identical (Unicode
+ * TS #39, section 5).
+ */
 const mixesScripts = (name: string): boolean =>
   /\p{sc=Latin}/u.test(name) && /[\p{sc=Cyrillic}\p{sc=Greek}]/u.test(name)
 
-/** Whether this is a service account that is known to exist. A link can open a chat with any id. */
+/**
+ * Whether this is a service account that is known to exist. The id alone does not prove that,
+ * because a link can open a chat with any id.
+ */
 export const isOfficial = (id: string, profile: CachedProfile | undefined): boolean =>
   isServiceAccount(id) && Boolean(profile?.name || profile?.hasReceivedMessage)
 

@@ -170,7 +170,10 @@ export async function setBlocked(roost: Roost, user: string, isBlocked: boolean)
     await roost.updateChat(user, { isArchived: false })
 }
 
-/** Returns the typing user by chat. Entries time out, because the stop notification may be lost. */
+/**
+ * Returns a map from each chat to the user who is typing in it. Entries time out, because the
+ * notification that typing has stopped may be lost.
+ */
 export function useTyping(): ReadonlyMap<string, string> {
   const roost = useRoost()
   const [typing, setTyping] = useState(new Map<string, string>())

@@ -21,7 +21,8 @@ export function usePresence(): void {
     document.addEventListener('visibilitychange', publish)
     let subscriptions = new PresenceSubscriptions(roost)
     const unsubscribe = roost.subscribe((event) => {
-      // The next session may be with a restored cluster that has lost these requests.
+      // Forget which requests were sent, because the cluster may be restored from a backup and lose
+      // them before the next session.
       if (event.type === 'connection' && event.state.type !== 'online')
         subscriptions = new PresenceSubscriptions(roost)
       if (event.type === 'changed' || event.type === 'connection') void subscriptions.sync()
@@ -43,8 +44,8 @@ class PresenceSubscriptions {
     if (this.roost.connection.type !== 'online') return
     for (const { id, hasSentMessage, profile } of await this.roost.getChats()) {
       if (!isDirectChat(id) || !hasSentMessage || profile?.isBlocked) continue
-      // After a revocation, request again, because the other user can only approve a pending
-      // request.
+      // Allow a new request in case this subscription is later revoked, because the other user can
+      // only approve a pending request.
       if (profile?.isSubscribed) this.#sentRequests.delete(`${id} ${Subscription.SUBSCRIBE}`)
       if (!profile?.isSubscribed && !profile?.isPendingOut)
         await this.#sendOnce(id, Subscription.SUBSCRIBE)

@@ -53,7 +53,7 @@ async function handlePush(): Promise<void> {
       ({ unread, isMuted }) => unread > 0 && !isMuted,
     )
     await Promise.all(unreadChats.map((chat) => notify(worker.registration, roost, chat)))
-    // Without a notification, the browser shows a generic one of its own.
+    // Always show a notification, because the browser would otherwise show a generic one.
     if (unreadChats.length === 0)
       await worker.registration.showNotification('Roost', {
         body: strings.newMessages,
@@ -70,7 +70,7 @@ function waitForMessages(roost: Roost): Promise<void> {
   return new Promise((resolve) => {
     let idleTimer: ReturnType<typeof setTimeout> | undefined
     const unsubscribe = roost.subscribe(async (event) => {
-      // Profile and status updates also emit `changed`.
+      // Check for unread messages, because profile and status updates also emit `changed`.
       if (event.type !== 'changed' || !(await roost.getChats()).some(({ unread }) => unread > 0))
         return
       clearTimeout(idleTimer)

@@ -121,7 +121,10 @@ function safeDecode(part: string): string {
   }
 }
 
-/** Anyone can send a link, so arbitrary text must not become a chat title. */
+/**
+ * Valid chat ids. Ids from URLs are validated so that a crafted link cannot display arbitrary text
+ * as a chat title.
+ */
 const CHAT_ID = /^(\+\d{7,15}|~?[a-z][a-z0-9._-]{0,63})$/
 
 function parseRoute(hash: string): Route {

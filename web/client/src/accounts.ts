@@ -21,8 +21,8 @@ export class ServerError extends Error {
     /** Suggested delay before the next attempt, in milliseconds. 0 if the server gave no hint. */
     readonly retryAfterMs: number,
     /**
-     * Whether the same request may succeed later. Also set for codes that only a newer server
-     * knows.
+     * Whether the same request may succeed later. This is valid even if `code` comes from a newer
+     * server and is unknown to this client.
      */
     readonly isRetryable = false,
   ) {
@@ -36,8 +36,8 @@ const REQUEST_TIMEOUT_MS = 15_000
 const RATE_LIMIT_CODES = [Code.TOO_MANY_REQUESTS, Code.OVERLOADED]
 const DELAY_MIN_MS = 250
 /**
- * Longest suggested delay that is waited out automatically. With a longer one, the error is thrown
- * to the caller.
+ * Longest server-suggested delay for which a call is retried automatically. If the server suggests
+ * a longer one, the error is thrown to the caller.
  */
 const DELAY_MAX_MS = 15_000
 /** Maximum total time that one call waits for suggested delays. */

@@ -16,10 +16,11 @@ const PAGE_SIZE = 20
 /** Maximum number of chats handled concurrently. */
 const CONCURRENT_CHATS_MAX = 64
 /**
- * Maximum number of chats handled concurrently for one sender, who can create any number of groups.
+ * Maximum number of chats handled concurrently for one sender. Without it, a sender could occupy
+ * the whole bot by creating many groups.
  */
 const SENDER_CHATS_MAX = 4
-/** Timeout for one handler call. After it, the message gets no reply and the chat moves on. */
+/** Timeout for one handler call. On timeout, the message is skipped without a reply. */
 const HANDLER_TIMEOUT_MS = 5 * 60_000
 /**
  * Id prefix of bot replies, as used by webhooks. Such messages are never replied to, which prevents

@@ -87,7 +87,10 @@ export interface PinRequest {
 
 type TransactionFn = (tx: WriteTransaction, account: Account) => Promise<void>
 
-/** Number of messages that a search reads per transaction. Writes block on that transaction. */
+/**
+ * Number of messages that a search reads per transaction. Writes are blocked while each of these
+ * transactions runs.
+ */
 const SEARCH_PAGE_SIZE = 500
 /** Maximum number of phone numbers per lookup request. */
 const PHONES_MAX = 1_000
@@ -180,7 +183,7 @@ export class Roost {
    *
    * @param country ISO 3166-1 alpha-2 code, for a number without a country code.
    * @throws {@link ServerError} `INVALID` for a malformed number, `SIGN_UP_DISABLED` if the server
-   *   sends no PINs to it, or `TOO_MANY_REQUESTS`.
+   *   does not send PINs to that number, or `TOO_MANY_REQUESTS`.
    */
   async requestPin(phone: string, country = ''): Promise<PinRequest> {
     const secret = randomBytes(32)
@@ -377,7 +380,7 @@ export class Roost {
    * accents. Stops early if `signal` is aborted.
    */
   async search(query: string, max: number, signal?: AbortSignal): Promise<MessageView[]> {
-    // Normalization takes quadratic time for a run of combining marks.
+    // Strip long runs of combining marks first, because normalizing them takes quadratic time.
     const fold = (text: string): string =>
       text
         .replace(/\p{M}{8,}/gu, '')
@@ -564,8 +567,8 @@ export class Roost {
   }
 
   /**
-   * Reconnects immediately, or pings the server if already connected. Call it when the network
-   * returns or the page becomes visible.
+   * Reconnects immediately, or pings the server if already connected. Call it when connectivity is
+   * restored or the page becomes visible.
    */
   reconnect(): void {
     this.#reconnector?.reconnect()
@@ -588,8 +591,8 @@ export class Roost {
   }
 
   /**
-   * Returns false and stores nothing if there is no account, for example because another tab signed
-   * out.
+   * Runs `fn` in a write transaction and notifies all tabs. Returns false without running it if
+   * there is no account, for example because another tab signed out.
    */
   async #update(chats: string[], fn: TransactionFn): Promise<boolean> {
     const isStored = await this.#options.store.write(async (tx) => {
@@ -601,7 +604,10 @@ export class Roost {
     return isStored
   }
 
-  /** Looks up the device name first, because another device may have renamed this one. */
+  /**
+   * Removes this device from its account. Its name is looked up first, because another device may
+   * have renamed it.
+   */
   async #removeDevice(): Promise<boolean> {
     const signal = AbortSignal.timeout(SIGN_OUT_TIMEOUT_MS)
     try {
@@ -623,7 +629,8 @@ export class Roost {
    */
   async #pendingDeviceKey(user: string): Promise<Uint8Array<ArrayBuffer>> {
     return this.#options.store.write(async (tx) => {
-      // One account's cursor would acknowledge another account's messages.
+      // A store must not be reused for another account, because its cursor would acknowledge
+      // messages that the new account has not received.
       const account = await getMetadata(tx, 'account')
       if (account && !(this.isRemoved && isSameDevice(account, this.#account)))
         throw new Error('this device is already signed in: sign out first')
@@ -697,8 +704,8 @@ export class Roost {
       if (!reconnector || (await reconnector.run())) await stopped
       if (this.#reconnector === reconnector) this.#reconnector = undefined
       if (stopSignal.aborted) continue
-      // The store has a different account or a different leader. In the latter case, queue for the
-      // lock again.
+      // Either the stored account changed or another tab became the leader. If it was the leader
+      // that changed, return so that this tab queues for the lock again.
       replaced.abort()
       await this.#readAccount()
       if (!accountChanged.aborted) return
@@ -771,8 +778,8 @@ export class Roost {
   }
 
   /**
-   * Sends an ephemeral event unless its recipient is blocked. The server checks this only for
-   * broadcast presence.
+   * Sends an ephemeral event unless its recipient is blocked. The client must check this, because
+   * the server does so only for presence that is broadcast to all contacts.
    */
   #sendEphemeral(to: string | undefined, send: (reconnector: Reconnector) => void): void {
     const reconnector = this.#reconnector
@@ -791,7 +798,10 @@ export class Roost {
     this.#election.broadcast({ type: 'send-presence', isOnline, to })
   }
 
-  /** An exception in a listener must not be mistaken for a store failure. */
+  /**
+   * Calls the listeners. Their exceptions are caught so that they are not mistaken for store
+   * failures.
+   */
   #emit(event: RoostEvent): void {
     for (const listener of this.#listeners) {
       try {
@@ -877,12 +887,18 @@ async function getOrCreatePendingKey(
   return key as Uint8Array<ArrayBuffer>
 }
 
-/** Derives the suffix from the key, so that a retry uses the same name. */
+/**
+ * Returns a suffix for the device name. It is derived from the key, so that a retry uses the same
+ * name.
+ */
 async function deviceNameSuffix(key: Uint8Array<ArrayBuffer>): Promise<string> {
   return new DataView(await crypto.subtle.digest('SHA-256', key)).getUint32(0).toString(36)
 }
 
-/** Compares keys too, because a deleted and recreated account numbers its devices from 1 again. */
+/**
+ * Whether two credentials identify the same device. Keys are compared too, because device numbers
+ * restart at 1 when an account is deleted and recreated.
+ */
 function isSameDevice(a: Account | undefined, b: Account | undefined): boolean {
   return a?.user === b?.user && a?.device === b?.device && a?.key.join() === b?.key.join()
 }

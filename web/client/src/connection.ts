@@ -62,7 +62,9 @@ export class Connection {
   readonly #submitted = new Set<string>()
   /** Chats with a flush already scheduled. */
   readonly #scheduled = new Set<string>()
-  /** Chats whose read mark is waiting for an acknowledgement. */
+  /**
+   * Chats whose read mark cannot be sent until the server confirms this device's acknowledgement.
+   */
   readonly #pendingReadMarks = new Set<string>()
   /** Last read mark sent, by chat. */
   readonly #sentReadMarks = new Map<string, Cursor>()
@@ -104,7 +106,10 @@ export class Connection {
     if (this.#state === 'open') this.#runEffects([effect(this.#session)])
   }
 
-  /** Does not wait for the socket, which takes a minute to close on a dead network. */
+  /**
+   * Closes the connection without waiting for the socket, which can take a minute to close on a
+   * dead network.
+   */
   close(goodbye?: Goodbye): void {
     if (this.#state === 'ended') return
     this.#state = 'ended'

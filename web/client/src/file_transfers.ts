@@ -23,7 +23,7 @@ const CONCURRENT_TRANSFERS_MAX = 4
 const REQUEST_TIMEOUT_MS = 60_000
 /** Initial and maximum backoff after a failure. */
 const BACKOFF_MS = { first: 250, max: 30_000 }
-/** Lower codes are permanent: the same request would fail again. */
+/** Error codes below this value are permanent: the same request would fail again. */
 const FIRST_RETRYABLE_CODE = 32
 
 export interface FileTransfersOptions {
@@ -49,7 +49,10 @@ class TransferError extends Error {
 export class FileTransfers {
   readonly #options: FileTransfersOptions
   readonly #active = new Set<string>()
-  /** Consecutive failures and next retry time, by lane. */
+  /**
+   * Consecutive failures and next retry time for each transfer queue. Uploads share one queue per
+   * chat; every other transfer has its own.
+   */
   readonly #backoffs = new Map<string, { failures: number; untilMs: number }>()
   #nodes: string[]
   #timer?: ReturnType<typeof setTimeout>
@@ -60,7 +63,7 @@ export class FileTransfers {
     options.stopSignal.addEventListener('abort', () => clearTimeout(this.#timer))
   }
 
-  /** Starts pending transfers. Pass `resetBackoff` when the network has returned. */
+  /** Starts pending transfers. Pass `resetBackoff` when connectivity is restored. */
   async schedule(resetBackoff = false): Promise<void> {
     const { store, stopSignal } = this.#options
     if (stopSignal.aborted) return
@@ -92,7 +95,8 @@ export class FileTransfers {
     } catch (error) {
       if (this.#options.stopSignal.aborted) return
       const failures = (this.#backoffs.get(lane)?.failures ?? 0) + 1
-      // A device that fails to authenticate waits until the user returns to the page.
+      // After an authentication failure, do not retry until the backoff is reset, for example when
+      // the user returns to the page.
       const isUnauthenticated =
         error instanceof TransferError && error.code === Code.UNAUTHENTICATED
       const backoffMs = isUnauthenticated
@@ -173,8 +177,8 @@ export class FileTransfers {
   }
 
   /**
-   * Returns the number of bytes that the server has received, or `undefined` if it no longer knows
-   * the upload.
+   * Returns the number of bytes that the server has received, or `undefined` if the upload no
+   * longer exists on the server.
    */
   async #queryOffset(transfer: Transfer): Promise<number | undefined> {
     try {
@@ -206,13 +210,13 @@ export class FileTransfers {
       offset += chunk.size
     }
     const content = new Uint8Array(await new Blob(chunks).arrayBuffer())
-    // The content does not match the digest in the message.
+    // Treat a file that does not match the digest in its message as missing.
     if (digest?.length && !bytesEqual(digest, await sha256(content)))
       throw new TransferError(Code.NOT_FOUND)
     await write((tx) => recordDownloadDone(tx, transfer, content))
   }
 
-  /** Whether the message still exists. */
+  /** Whether the transfer is still pending and this tab has not been told to stop. */
   async #isStillNeeded({ chat, sortKey, type }: Transfer): Promise<boolean> {
     const current = await this.#options.store.read((tx) => tx.get('transfers', [chat, sortKey]))
     return current?.type === type && !this.#options.stopSignal.aborted
@@ -248,7 +252,8 @@ export class FileTransfers {
 }
 
 /**
- * Whether retrying is pointless. An upload that the server no longer knows is restarted instead.
+ * Whether an error is permanent. `NOT_FOUND` is not permanent for an upload, because an upload that
+ * no longer exists on the server is restarted.
  */
 function isPermanent(error: unknown, type: Transfer['type']): error is TransferError {
   if (!(error instanceof TransferError) || error.code === Code.UNAUTHENTICATED) return false
@@ -283,7 +288,10 @@ function parseOffset({ headers }: Response): number {
   return offset
 }
 
-/** Only a node's own error can be permanent: a proxy without a backend may return any status. */
+/**
+ * Returns the error code of a failed response. A response without a Roost error code is normally
+ * treated as retryable, because a proxy that cannot reach a node may return any HTTP status.
+ */
 async function parseErrorCode(response: Response, method?: string): Promise<Code> {
   const error = (await response.json().catch(() => undefined)) as
     | { code?: unknown }
@@ -292,7 +300,8 @@ async function parseErrorCode(response: Response, method?: string): Promise<Code
   const code: unknown =
     typeof error?.code === 'string' ? Code[error.code as keyof typeof Code] : undefined
   if (typeof code === 'number') return code
-  // These two responses have no body. After the first, an upload simply restarts.
+  // A 404 response to HEAD and a 416 response do not have a body, so use the HTTP status. It is
+  // safe to trust the 404 even if a proxy sent it, because it only restarts the upload.
   const isMissing = (method === 'HEAD' && response.status === 404) || response.status === 416
   return isMissing ? Code.NOT_FOUND : Code.UNAVAILABLE
 }

@@ -80,8 +80,8 @@ class IndexedDbStore implements Store {
   }
 
   /**
-   * WebKit keeps the transactions of a page in that cache open, which blocks the database for all other
-   * pages.
+   * Aborts running transactions when the page enters the back/forward cache. WebKit would keep them
+   * open, which blocks the database for all other pages.
    */
   #suspend(): void {
     this.#suspension = new Promise((resolve) =>

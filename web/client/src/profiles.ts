@@ -18,8 +18,8 @@ import type { Profile } from './gen/roost/accounts/v1/accounts_pb.js'
 import { ContactSchema } from './gen/roost/v1/messaging_pb.js'
 
 /**
- * Maximum age of a cached profile. Contacts announce their changes, and a new message refreshes its
- * author.
+ * Maximum age of a cached profile. It can be long because contacts announce their profile changes,
+ * and a new message triggers a refresh of its author's profile.
  */
 const AGE_MAX_MS = 60 * 60 * 1000
 /** Maximum number of profiles per request. */
@@ -55,7 +55,9 @@ export class ProfileFetcher {
     this.schedule()
   }
 
-  /** The timer batches the reads of one render into one request. */
+  /**
+   * Schedules a fetch. Using a timer batches all profiles read during one render into one request.
+   */
   schedule(delayMs = 0): void {
     if (this.#isBusy || this.#pending.size === 0 || !this.options.isOnline()) return
     this.#isBusy = true
@@ -89,7 +91,8 @@ export class ProfileFetcher {
   }
 
   /**
-   * A contact that a notice updated during the request is newer than the list and is left alone.
+   * Refreshes stale contacts from the server's list. A contact that was updated by a notice during
+   * the request is skipped, because the notice is newer than the list.
    */
   async #fetchContacts(chats: string[]): Promise<void> {
     const { contacts } = await this.options.accounts.listContacts({})

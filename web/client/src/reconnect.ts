@@ -35,8 +35,8 @@ const PROBE_AFTER_FAILURES = 4
 const PROBE_TIMEOUT_MS = 5_000
 
 /**
- * Firefox increasingly delays WebSockets to a host that keeps failing, by up to a minute (RFC 6455,
- * section 7.2.3). HTTP requests are exempt.
+ * Probes a node over HTTP. After repeated WebSocket failures, Firefox delays new WebSockets to the
+ * host by up to a minute (RFC 6455, section 7.2.3), but does not delay HTTP requests.
  */
 async function isReachable(node: string): Promise<boolean> {
   const request = {
@@ -72,7 +72,8 @@ export class Reconnector {
   readonly #options: ReconnectorOptions
   readonly #transfers: FileTransfers
   /**
-   * Random rather than a counter, because signing out clears the store and a counter would restart.
+   * This tab's fencing token. It is random because signing out clears the store, so a counter would
+   * restart and repeat earlier values.
    */
   readonly #leaderToken = Math.random()
   #hasClaimed = false
@@ -89,7 +90,7 @@ export class Reconnector {
   constructor(options: ReconnectorOptions) {
     this.#options = options
     this.#nodes = [...options.nodes]
-    // A session with the lowest epoch never displaces another.
+    // A service worker uses the lowest epoch, so that its session never displaces another.
     if (options.isBackground) this.#epoch = create(EpochSchema)
     this.#transfers = new FileTransfers({
       ...options,
@@ -112,8 +113,8 @@ export class Reconnector {
     while (!stopSignal.aborted) {
       try {
         const goodbye = await this.#connect()
-        // A tab that resumes from suspension finds its connection closed. It must not report that
-        // to the other tabs.
+        // A tab that resumes from suspension finds its connection closed, but another tab may be
+        // the leader by now. Check before reporting the disconnect to the other tabs.
         await this.#options.store.read((tx) => this.#assertLeader(tx))
         if (await this.#handleGoodbye(goodbye)) return true
         await this.#backOff(goodbye)
@@ -208,8 +209,8 @@ export class Reconnector {
     if (code === Code.DISPLACED && this.#options.isBackground) return false
     if (code === Code.BAD_CURSOR) await this.#write(async (tx) => tx.delete('metadata', 'cursor'))
     if (code === Code.BAD_CURSOR) return false
-    // Without this flag, a new tab merely accepts messages until it has connected, so a failed
-    // write is harmless.
+    // Failing to store this flag is harmless: a new tab would just let the user queue messages
+    // until it connects and learns of the removal.
     if (isDeviceRemovedCode(code))
       await this.#write(async (tx) => setMetadata(tx, 'isRemoved', true)).catch(console.warn)
     this.broadcastState({ type: 'ended', code })
@@ -255,7 +256,10 @@ export class Reconnector {
       throw new LeadershipLostError()
   }
 
-  /** Reports a store error from the first failed write until the next write that stores a row. */
+  /**
+   * Runs a write transaction and tracks the store's health. After a write fails, the connection
+   * state reports a store error until a later write succeeds in storing a row.
+   */
   async #monitoredWrite<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result> {
     const { store, stopSignal } = this.#options
     let hasPut = false

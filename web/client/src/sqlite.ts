@@ -2,8 +2,8 @@
  * The SQLite store, for Node.js: one file, with one SQL table per store table.
  *
  * Only the file's owner can read it, and only one process can open it. Deleted rows are overwritten
- * and the journal is truncated after each transaction, so a deleted message leaves no copy in
- * either file.
+ * and the journal is truncated after each transaction, so a deleted message does not remain in the
+ * database or the journal.
  */
 
 import { closeSync, existsSync, openSync } from 'node:fs'
@@ -28,7 +28,8 @@ const SQLITE_BUSY = 5
  * @throws Error if another process has the file open, or it is not a Roost database.
  */
 export function openSqlite(path: string): Store {
-  // Closing a descriptor would release the locks that this process has on an existing file.
+  // Only touch the file if it is new: closing any descriptor of an existing file would release this
+  // process's locks on it.
   if (!existsSync(path)) closeSync(openSync(path, 'a', 0o600))
   const database = new DatabaseSync(path)
   try {
@@ -68,7 +69,8 @@ class SqliteStore implements Store {
 
   write<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result> {
     return this.#serialize(async () => {
-      // SQLite blocks the thread. Without this, a series of writes would starve sockets and timers.
+      // Yield to the event loop first. SQLite calls block the thread, so a series of writes would
+      // otherwise starve sockets and timers.
       await new Promise(setImmediate)
       this.database.exec('BEGIN')
       try {

@@ -113,7 +113,7 @@ class ModelServer {
     }
   }
 
-  /** Frames are stored in order, so all of them are stored once a final receipt is acknowledged. */
+  /** Waits until all frames are stored, by sending a final receipt and awaiting its ack. */
   async settle(): Promise<void> {
     await this.step(['receipt', 'READ'])
     while (this.#acknowledged.revision < this.#revision)

@@ -49,7 +49,7 @@ class AsyncQueue<Item> {
   }
 }
 
-/** A mock WebSocket. Like a socket on a dead network, it fires no event after `close`. */
+/** A mock WebSocket. Like a socket on a dead network, it does not fire events after `close`. */
 export class MockSocket {
   readonly received = new AsyncQueue<ClientFrame['frame']>()
   onopen?: () => void

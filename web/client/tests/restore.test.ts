@@ -1,5 +1,5 @@
 /**
- * Restores from a backup, as seen by the sender, the recipient and another device of the sender.
+ * Tests how a restore from backup affects the sender, the recipient and the sender's other device.
  */
 
 import assert from 'node:assert/strict'

@@ -2,15 +2,15 @@
 //! bodies.
 
 mod idle;
-mod pairs;
-mod sends;
-mod storm;
+mod offline_sends;
+mod online_pairs;
+mod reconnect_storm;
 
 use std::rc::Rc;
 
 use anyhow::{Result, bail};
 
-use super::job::{Load, Start};
+use super::job::{Load, StartFn};
 use super::recorder::Recorder;
 use crate::wire::Protocol;
 
@@ -19,14 +19,14 @@ pub(super) async fn open(
     servers: Vec<String>,
     load: Load,
     recorder: Rc<Recorder>,
-) -> Result<Start> {
+) -> Result<StartFn> {
     match load {
-        Load::Sends(sends) => sends::open(protocol, &servers, sends, recorder).await,
-        Load::Pairs(pairs) => pairs::open(protocol, &servers, pairs, recorder).await,
+        Load::Sends(sends) => offline_sends::open(protocol, &servers, sends, recorder).await,
+        Load::Pairs(pairs) => online_pairs::open(protocol, &servers, pairs, recorder).await,
         Load::Idle(users) => idle::open(protocol, &servers, users).await,
-        Load::Storm(users, messages) => {
-            Ok(storm::open(protocol, servers, users, messages, recorder))
-        }
+        Load::Storm(users, messages) => Ok(reconnect_storm::open(
+            protocol, servers, users, messages, recorder,
+        )),
         Load::ReliablePairs(..) | Load::Flood(_) | Load::Groups(_) => {
             bail!("this load is only supported for Roost")
         }

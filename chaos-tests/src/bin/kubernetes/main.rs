@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 use self::readme::Step;
 
 const README: &str = "deploy/README.md";
-/// Replaces the README's namespace `roost`.
+/// The test namespace, used instead of the README's `roost`.
 const NAMESPACE: &str = "roost-test";
 const USERS: u32 = 10;
 /// Timeout for one procedure, or for the initial deployment.
@@ -60,7 +60,8 @@ done
 sleep 10
 kubectl uncordon $hosts
 "#;
-/// Deletes a volume. The new volume replaces the old one after 5 s instead of 10 minutes.
+/// Deletes a volume. Lowers the delay before the new volume replaces the old one from 10 minutes to
+/// 5 s.
 const LOSE_VOLUME: &str = r#"
 k set env statefulset roost ROOST_CLUSTER__REPLACE_AFTER_MS=5000
 k rollout status statefulset roost
@@ -163,8 +164,11 @@ async fn test_overlay(args: &Args, overlay: &str, is_last: bool) -> Result<()> {
     procedures.extend(kills_host.then_some(("dead host", Fault(KILL_HOST))));
 
     println!("== {overlay}");
-    let existing = kubectl(&["get", "namespace", NAMESPACE]).await;
-    ensure!(existing.is_err(), "namespace {NAMESPACE} already exists");
+    let namespace_lookup = kubectl(&["get", "namespace", NAMESPACE]).await;
+    ensure!(
+        namespace_lookup.is_err(),
+        "namespace {NAMESPACE} already exists"
+    );
     let operator = Operator::new(args, overlay).await?;
     let result = operator.run_procedures(args.rate, &procedures).await;
     if result.is_err() {
@@ -173,12 +177,12 @@ async fn test_overlay(args: &Args, overlay: &str, is_last: bool) -> Result<()> {
     }
     // Do not wait after killing a host: the deletion of its pod is never confirmed.
     let wait = format!("--wait={}", !kills_host);
-    let deleted = kubectl(&["delete", "namespace", NAMESPACE, &wait]).await;
-    result.and(deleted.map(drop))
+    let delete_result = kubectl(&["delete", "namespace", NAMESPACE, &wait]).await;
+    result.and(delete_result.map(drop))
 }
 
-/// A simulated operator who follows the README in a directory with `kustomization.yaml` and the
-/// repository's `deploy`.
+/// A simulated operator who follows the README. Works in a directory that contains
+/// `kustomization.yaml` and a link to the repository's `deploy` directory.
 struct Operator {
     readme: String,
     directory: TempDir,
@@ -214,32 +218,32 @@ impl Operator {
 
     /// Creates the cluster, runs all procedures under load, and checks the history.
     async fn run_procedures(&self, rate: f64, procedures: &[(&str, Procedure)]) -> Result<()> {
-        let generated = Certificate::generate(self.directory.path(), 90)?;
+        let tls_files = Certificate::generate(self.directory.path(), 90)?;
         let start = Instant::now();
-        let created = self.follow_section("Create the cluster", &[]);
-        with_timeout(PROCEDURE_TIMEOUT, "the initial deployment", created).await??;
+        let deployment = self.follow_section("Create the cluster", &[]);
+        with_timeout(PROCEDURE_TIMEOUT, "the initial deployment", deployment).await??;
         println!("ready after {:.0} s", start.elapsed().as_secs_f64());
 
         let address = "--output=jsonpath={.spec.clusterIP}";
         let address = kubectl(&["get", "service", "roost", address]).await?;
         let address = format!("{address}:7400").parse()?;
-        let servers = Servers::new([address], Trust::File(generated.certificate));
+        let servers = Servers::new([address], Trust::File(tls_files.certificate));
         let history = History::create(&self.directory.path().join("history.jsonl"))?;
         let mut devices = Vec::new();
         for number in 0..USERS {
             devices.push(add_account(&history, &format!("+1555{number:04}")).await?);
         }
-        let plan = WorkloadConfig {
+        let workload_config = WorkloadConfig {
             seed: 1,
             messages: usize::MAX,
             pipeline: 16,
             clients: usize::MAX,
             timeout: Duration::from_secs(7200),
         };
-        let load = Workload::start(&history, &servers, &devices, plan, Some(rate));
+        let load = Workload::start(&history, &servers, &devices, workload_config, Some(rate));
         sleep(QUIET_PERIOD).await;
         for (name, procedure) in procedures {
-            let before = load.progress().accepted();
+            let accepted_before = load.progress().accepted();
             history.record(Event::Fault {
                 description: (*name).to_owned(),
             });
@@ -250,7 +254,7 @@ impl Operator {
             let elapsed = start.elapsed();
             sleep(QUIET_PERIOD).await;
             ensure!(!load.has_failed(), "{name}: a client failed");
-            let accepted = load.progress().accepted() - before;
+            let accepted = load.progress().accepted() - accepted_before;
             ensure!(accepted > 0, "{name}: no message was accepted");
             println!(
                 "{name}: {:.0} s, {accepted} messages accepted",
@@ -281,10 +285,11 @@ impl Operator {
             }
             Documented(title) => self.follow_section(title, &[]).await?,
             WrongTag => {
-                let mistyped = [("\"2\"", "\"mistyped\""), ("=30m", "=60s")];
-                let updated = check_rolling(self.follow_section("Update", &mistyped)).await?;
+                let wrong_tag = [("\"2\"", "\"mistyped\""), ("=30m", "=60s")];
+                let update_result =
+                    check_rolling(self.follow_section("Update", &wrong_tag)).await?;
                 ensure!(
-                    updated.is_err(),
+                    update_result.is_err(),
                     "the update succeeded with a nonexistent tag"
                 );
                 // The cluster stays in this state until the operator rolls back.
@@ -314,8 +319,8 @@ impl Operator {
             match step {
                 Step::Write(change) => {
                     let file = self.directory.path().join("kustomization.yaml");
-                    let before = fs::read_to_string(&file).unwrap_or_default();
-                    fs::write(&file, readme::merge(&before, &adapt(&change)))?;
+                    let contents = fs::read_to_string(&file).unwrap_or_default();
+                    fs::write(&file, readme::merge(&contents, &adapt(&change)))?;
                 }
                 Step::Run(commands) => {
                     let commands = adapt(&commands);
@@ -416,8 +421,8 @@ async fn check_rolling(work: impl Future<Output = Result<()>>) -> Result<Result<
 async fn watch_for_two_down() -> Error {
     loop {
         match pod_counts().await {
-            Ok((ready, all)) if ready + 1 < all => {
-                return anyhow!("{} pods are down at the same time", all - ready);
+            Ok((ready, desired)) if ready + 1 < desired => {
+                return anyhow!("{} pods are down at the same time", desired - ready);
             }
             Ok(_) => sleep(Duration::from_secs(1)).await,
             Err(error) => return error,
@@ -429,14 +434,14 @@ async fn watch_for_two_down() -> Error {
 async fn pod_counts() -> Result<(usize, usize)> {
     const READY: &str =
         r#"--output=jsonpath={.items[*].status.conditions[?(@.type=="Ready")].status}"#;
-    let all = "--output=jsonpath={.spec.replicas}";
-    let all = kubectl(&["get", "statefulset", "roost", all]).await?;
+    let desired = "--output=jsonpath={.spec.replicas}";
+    let desired = kubectl(&["get", "statefulset", "roost", desired]).await?;
     let pods = kubectl(&["get", "pods", READY]).await?;
     let ready = pods.split(' ').filter(|status| *status == "True");
-    Ok((ready.count(), all.parse()?))
+    Ok((ready.count(), desired.parse()?))
 }
 
-/// Returns the zone of each pod according to Kubernetes, or its host if there are no zones.
+/// Returns the zone of each pod according to Kubernetes, or the pod's host if there are no zones.
 async fn pod_zones() -> Result<BTreeMap<String, String>> {
     const HOSTS: &str = r#"--output=jsonpath={range .items[*]}{.metadata.name} {.metadata.labels.topology\.kubernetes\.io/zone}{"\n"}{end}"#;
     const PODS: &str =
@@ -456,10 +461,10 @@ async fn pod_zones() -> Result<BTreeMap<String, String>> {
 
 /// Adds an account with one device by running the documented command in a pod.
 async fn add_account(history: &History, user: &str) -> Result<Credentials> {
-    let add = [
+    let args = [
         "exec", "roost-0", "--", "/roost", "account", "add", user, "--device", "phone", "--print",
     ];
-    let credentials: Credentials = serde_json::from_str(&kubectl(&add).await?)?;
+    let credentials: Credentials = serde_json::from_str(&kubectl(&args).await?)?;
     history.record(Event::DeviceAdded {
         device: Device {
             user: credentials.user.clone(),

@@ -5,7 +5,7 @@
 //! periodically, but only after it has made progress, so that a restart cannot mask an SDK that
 //! fails to reconnect on its own.
 
-mod mirror;
+mod history_adapter;
 mod subprocess;
 
 use std::fmt;
@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use mirror::Mirror;
+use history_adapter::Mirror;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use roost_client::{Credentials, SendResult, Status};
@@ -32,13 +32,14 @@ use crate::test_cluster::{Servers, TestCluster, device};
 const TURN_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of messages, from both users, that await their final receipt.
 const WINDOW: usize = 200;
-/// Minimum number of turns for a run to be meaningful. The chat continues until it is reached.
+/// Minimum number of turns for a run to be meaningful. The chat continues until this number is
+/// reached.
 const TURNS_MIN: usize = 10;
 /// Maximum number of messages read before the first kill. The interval between kills grows with the
 /// store.
 const READS_BEFORE_KILL_MAX: usize = 20;
-/// Maximum delay from submitting a message to the kill, long enough to hit the store writes and the
-/// send.
+/// Maximum delay between submitting a message and the kill, long enough for the kill to interrupt
+/// the store writes or the send.
 const KILL_DELAY_MAX_MS: u64 = 20;
 
 /// The two users of the SDK workload.
@@ -123,7 +124,7 @@ struct Chat<'a> {
     peer: &'a RecordingClient,
     mirror: Mirror,
     rng: StdRng,
-    /// The next update for each of the peer's messages, until it is delivered.
+    /// Futures for the next status update of each of the peer's undelivered messages.
     updates: FuturesUnordered<LocalBoxFuture<'a, Result<SendUpdate, roost_client::Error>>>,
     turns: usize,
     kills: usize,
@@ -184,8 +185,11 @@ impl Chat<'_> {
     }
 
     fn next_kill(&mut self) -> usize {
-        let read = self.mirror.read;
-        read + self.rng.random_range(1..=READS_BEFORE_KILL_MAX + read / 4)
+        let read_count = self.mirror.read;
+        read_count
+            + self
+                .rng
+                .random_range(1..=READS_BEFORE_KILL_MAX + read_count / 4)
     }
 
     async fn run_turn(&mut self, process: &mut SdkProcess) -> Result<()> {
@@ -199,10 +203,14 @@ impl Chat<'_> {
             .map(|response| response.map(SendUpdate::Response));
         self.updates.push(response.boxed_local());
         self.turns += 1;
-        let before = self.mirror.written;
-        self.sync_store(process, Some(message_text(before))).await?;
-        let stored = self.mirror.written - before;
-        ensure!(stored == 1, "a message was stored {stored} times");
+        let written_before = self.mirror.written;
+        self.sync_store(process, Some(message_text(written_before)))
+            .await?;
+        let stored_count = self.mirror.written - written_before;
+        ensure!(
+            stored_count == 1,
+            "a message was stored {stored_count} times"
+        );
         Ok(())
     }
 
@@ -228,8 +236,8 @@ impl Chat<'_> {
         Ok(process)
     }
 
-    /// Records the store, then the receipts that the peer received earlier. Each of those must have
-    /// its cause in the store.
+    /// Records the changes in the store, then the receipts that the peer received before the store
+    /// was read. The cause of each of those receipts must already be in the store.
     async fn sync_store(&mut self, process: &mut SdkProcess, text: Option<String>) -> Result<()> {
         let mut updates = Vec::new();
         while let Some(Some(next)) = self.updates.next().now_or_never() {

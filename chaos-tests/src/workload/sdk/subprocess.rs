@@ -106,8 +106,8 @@ impl SdkProcess {
     /// `order` of at least `from`.
     pub(super) async fn send_request(&mut self, text: Option<String>, from: u64) -> Result<()> {
         let line = format!("{}\n", json!({ "text": text, "from": from }));
-        let written = self.input.write_all(line.as_bytes()).await;
-        written.context("Node.js has exited")
+        let result = self.input.write_all(line.as_bytes()).await;
+        result.context("Node.js has exited")
     }
 
     /// Reads the response to [`SdkProcess::send_request`].

@@ -1,9 +1,9 @@
 //! Traces the system calls of three real nodes to check that no response is sent before its data is
 //! on disk.
 
-mod grpc;
-mod rules;
-mod syscalls;
+mod grpc_parser;
+mod strace_parser;
+mod sync_before_response;
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_local::{Config, Overrides};
-use rules::{NodeTrace, Ports};
+use sync_before_response::{NodeTrace, Ports};
 
 const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";
@@ -42,7 +42,7 @@ async fn votes_and_entries_are_synced_before_response() -> Result<()> {
     Ok(())
 }
 
-/// The test above can fail: it does when syncs are no-ops.
+/// Verifies that the test above can fail, by turning syncs into no-ops.
 #[tokio::test]
 async fn detects_missing_syncs() -> Result<()> {
     ensure_installed("libeatmydata1", NO_SYNC_LIBRARY)?;
@@ -55,14 +55,17 @@ async fn detects_missing_syncs() -> Result<()> {
         }
         Err(error) => {
             let message = format!("{error:#}");
-            ensure!(message.contains(rules::NOT_SYNCED), "{message}");
+            ensure!(
+                message.contains(sync_before_response::NOT_SYNCED),
+                "{message}"
+            );
             println!("without syncs: {message}");
             Ok(())
         }
     }
 }
 
-async fn trace_and_check(env: &[(&str, &str)]) -> Result<rules::CheckCounts> {
+async fn trace_and_check(env: &[(&str, &str)]) -> Result<sync_before_response::CheckCounts> {
     ensure_installed("strace", "/usr/bin/strace")?;
     let setup = Setup::nodes(3).shards(1).exclusive();
     let traces = tempfile::tempdir()?;
@@ -98,7 +101,7 @@ async fn trace_and_check(env: &[(&str, &str)]) -> Result<rules::CheckCounts> {
                 client: node.client_address().port(),
                 peer: node.peer_address().port(),
             };
-            let calls = syscalls::parse(&text);
+            let calls = strace_parser::parse(&text);
             Ok(NodeTrace::new(
                 node.name(),
                 ports,
@@ -107,7 +110,7 @@ async fn trace_and_check(env: &[(&str, &str)]) -> Result<rules::CheckCounts> {
             ))
         })
         .collect::<Result<_>>()?;
-    let counts = rules::check(&nodes, &ids)?;
+    let counts = sync_before_response::check(&nodes, &ids)?;
     cluster.finish().await?;
     Ok(counts)
 }

@@ -11,8 +11,8 @@ use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest, DeleteAccoun
 use roost_proto::v1::Code;
 use tokio::time::Instant;
 
-use super::requests::{Generator, RequestKind};
-use super::wire::Grpc;
+use super::raw_clients::Grpc;
+use super::request_generator::{Generator, RequestKind};
 use super::{Barrier, add_users, hello, start};
 
 /// Number of requests of each kind in a flood.
@@ -47,11 +47,13 @@ async fn flood(
 ) -> Result<u64> {
     let requests: Vec<_> = (0..REQUESTS).map(|_| generator.request(kind)).collect();
     if let RequestKind::Call(_) = kind {
-        let calls = stream::iter(&requests).map(|it| grpc.call(Some(attacker), kind.name(), it));
+        let calls =
+            stream::iter(&requests).map(|request| grpc.call(Some(attacker), kind.name(), request));
         let responses: Vec<_> = calls.buffer_unordered(100).try_collect().await?;
         return Ok(responses.iter().flatten().count() as u64);
     }
-    // Sessions that close immediately do not wait to be charged.
+    // Close every other session immediately, so that it does not wait for its requests to be
+    // charged to the rate limit.
     for (number, frames) in requests.chunks(REQUESTS / 10).enumerate() {
         let mut session = grpc.session(hello(attacker, true)).await?;
         frames.iter().for_each(|frame| session.send(frame));
@@ -80,32 +82,32 @@ async fn no_request_writes_more_than_a_multiple_of_the_rate_limits() -> Result<(
     const VICTIMS: u64 = 30;
     const MESSAGES_PER_SECOND: u64 = 10;
     const BYTES_PER_SECOND: u64 = 20_000;
-    // The largest entry that the generator produces, and the number of commands that may be in
-    // flight.
+    // Size of the largest entry that the generator produces, and the number of commands that may be
+    // in flight.
     const ENTRY_BYTES: u64 = 2_400;
     const IN_FLIGHT: u64 = 4;
     let rates = format!(
         "[session]\nmessages_per_second = {MESSAGES_PER_SECOND}\nbytes_per_second = \
          {BYTES_PER_SECOND}"
     );
-    let (cluster, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
+    let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
     // Measures the writes of one kind of request, as a percentage of the allowed entries or bytes.
     let measure = async |(number, kind): (usize, RequestKind)| {
         let first = number * (VICTIMS as usize + 1);
         let mut victims = add_users(&cluster, first..first + VICTIMS as usize + 1).await?;
         let attacker = victims.remove(0);
-        let victims: Vec<_> = victims.into_iter().map(|it| it.user).collect();
+        let victims: Vec<_> = victims.into_iter().map(|victim| victim.user).collect();
         let (grpc, mut barrier) = (
             Grpc::connect(&cluster).await?,
             Barrier::new(&cluster).await?,
         );
-        let started = Instant::now();
+        let started_at = Instant::now();
         let mut generator = prepare(&grpc, &attacker, &victims).await?;
         let changes = flood(&grpc, &attacker, &mut generator, &kind).await?;
         barrier.wait().await?;
-        // The multiples come from `docs/SECURITY.md`. The burst allowance is 10 s, plus up to 1 s
+        // The multipliers come from `docs/SECURITY.md`. The burst allowance is 10 s, plus up to 1 s
         // of debt.
-        let seconds = 10 + 1 + started.elapsed().as_secs() + 1;
+        let seconds = 10 + 1 + started_at.elapsed().as_secs() + 1;
         let entries_max = 11 * MESSAGES_PER_SECOND * seconds + changes + IN_FLIGHT * 2 * VICTIMS;
         let bytes_max = 2 * BYTES_PER_SECOND * seconds + IN_FLIGHT * VICTIMS * ENTRY_BYTES;
         let (entries, bytes) = queue_usage(&cluster, &victims).await?;
@@ -121,23 +123,23 @@ async fn no_request_writes_more_than_a_multiple_of_the_rate_limits() -> Result<(
     cluster.tear_down().await
 }
 
-/// The attacker joins many groups at no cost, then leaves them all concurrently. Deleting the
-/// account leaves the remaining groups, with one notice per member.
+/// The attacker joins many groups at no cost, then tries to leave them all concurrently. Deleting
+/// the account removes the attacker from the remaining groups, with one notice per member.
 #[tokio::test]
 async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     const GROUPS: u64 = 100;
     const VICTIMS: u64 = 30;
     const MESSAGES_PER_SECOND: u64 = 2;
     let rates = format!("[session]\nmessages_per_second = {MESSAGES_PER_SECOND}");
-    let (cluster, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
+    let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
     let users = add_users(&cluster, 0..VICTIMS as usize + 1).await?;
-    let members: Vec<_> = users.iter().map(|it| it.user.clone()).collect();
+    let members: Vec<_> = users.iter().map(|item| item.user.clone()).collect();
     let (attacker, victims) = (&users[0], &members[1..]);
     let (grpc, mut barrier) = (
         Grpc::connect(&cluster).await?,
         Barrier::new(&cluster).await?,
     );
-    let groups: Vec<_> = (0..GROUPS).map(|it| format!("group.{it}")).collect();
+    let groups: Vec<_> = (0..GROUPS).map(|item| format!("group.{item}")).collect();
     for group in &groups {
         let create = CreateGroupRequest {
             group: group.clone(),
@@ -147,7 +149,7 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
         grpc.call_ok(&barrier.owner, "CreateGroup", &create).await?;
     }
     barrier.wait().await?;
-    let (before, started) = (queue_usage(&cluster, victims).await?.0, Instant::now());
+    let (initial_entries, started_at) = (queue_usage(&cluster, victims).await?.0, Instant::now());
 
     let leave = async |group: &String| {
         let leave = ChangeGroupRequest {
@@ -158,13 +160,13 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
         grpc.call(Some(attacker), "ChangeGroup", &leave).await
     };
     let responses = futures::future::try_join_all(groups.iter().map(leave)).await?;
-    for error in responses.iter().filter_map(|it| it.as_ref().err()) {
+    for error in responses.iter().filter_map(|item| item.as_ref().err()) {
         let may_retry = error.code() == Code::Overloaded && error.retry_after_ms > 0;
         ensure!(may_retry, "{error:?}");
     }
     barrier.wait().await?;
-    let entries = queue_usage(&cluster, victims).await?.0 - before;
-    let seconds = 10 + 1 + started.elapsed().as_secs() + 1;
+    let entries = queue_usage(&cluster, victims).await?.0 - initial_entries;
+    let seconds = 10 + 1 + started_at.elapsed().as_secs() + 1;
     let entries_max = 11 * MESSAGES_PER_SECOND * seconds + 4 * 2 * VICTIMS;
     ensure!(
         (VICTIMS..=entries_max).contains(&entries),
@@ -177,7 +179,7 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     };
     grpc.call_ok(attacker, "DeleteAccount", &delete).await?;
     barrier.wait().await?;
-    let entries = queue_usage(&cluster, victims).await?.0 - before;
+    let entries = queue_usage(&cluster, victims).await?.0 - initial_entries;
     ensure!(entries == GROUPS * VICTIMS, "{entries} entries in total");
     cluster.tear_down().await
 }
@@ -185,13 +187,13 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
 #[tokio::test]
 async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
     const ENTRIES_MAX: u64 = 160;
-    // An eighth of the queue is not counted, and one user gets half of the rest.
+    // An eighth of the queue is exempt from the fair share, and one user gets half of the rest.
     const SHARE: u64 = ENTRIES_MAX / 8 + (ENTRIES_MAX - ENTRIES_MAX / 8) / 2;
     let settings = format!(
         "[queue]\nentries_max = {ENTRIES_MAX}\n[session]\nmessages_per_second = \
          0\nbytes_per_second = 0"
     );
-    let (cluster, _phones) = start(Setup::nodes(1).shards(1).toml(settings)).await?;
+    let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1).toml(settings)).await?;
     let kinds = RequestKind::all();
     let send = kinds.iter().find(|kind| kind.name() == "send");
     let attack = async |(number, kind)| {

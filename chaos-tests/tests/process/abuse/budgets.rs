@@ -8,14 +8,14 @@ use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
-use roost_chaos_tests::xmpp::XmppClient;
+use roost_chaos_tests::xmpp_client::XmppClient;
 use roost_proto::accounts::{ListDevicesRequest, RequestPinRequest};
 use roost_proto::v1::Ping;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
 
-use super::requests::{Generator, RequestKind};
-use super::wire::{Grpc, frame};
+use super::raw_clients::{Grpc, frame};
+use super::request_generator::{Generator, RequestKind};
 use super::{add_users, hello, log_in_xmpp, phone, query, start};
 
 /// Settings that let a test choose its client address, with the default SMS budget.
@@ -38,36 +38,37 @@ pub(super) async fn request_pin(
     Ok(response.map(|_| request))
 }
 
-/// An unauthenticated client repeats every call with only a few numbers and uses each secret twice,
-/// so most calls are rejected or have no effect. Other clients then use up the rest of the budget.
+/// An unauthenticated client repeats every call with only a few phone numbers and uses each secret
+/// twice, so most calls are rejected or have no effect. Other clients then use up the rest of the
+/// budget.
 #[tokio::test]
 async fn only_sent_sms_count_against_the_budget() -> Result<()> {
     const PER_DAY: usize = 50;
     let setup = Setup::nodes(1).toml(format!("[sms]\nper_day_max = {PER_DAY}"));
-    let (cluster, _phones) = start(setup).await?;
+    let (cluster, _sms_inbox) = start(setup).await?;
     let grpc = Grpc::connect(&cluster).await?;
     let numbers = vec![phone(0), phone(1)];
     let mut generator = Generator::new(numbers, vec!["group.none".to_owned()])?;
-    let mut granted = std::collections::BTreeSet::new();
+    let mut granted_requests = std::collections::BTreeSet::new();
     for kind in RequestKind::all() {
         let RequestKind::Call(_) = kind else { continue };
         for _ in 0..PER_DAY {
             let request = generator.request(&kind);
             for _ in 0..2 {
                 if grpc.call(None, kind.name(), &request).await?.is_ok() {
-                    granted.insert(request.encode_to_vec());
+                    granted_requests.insert(request.encode_to_vec());
                 }
             }
         }
     }
-    let mut others = 0;
-    while others <= PER_DAY && request_pin(&grpc, 100 + others).await?.is_ok() {
-        others += 1;
+    let mut other_requests = 0;
+    while other_requests <= PER_DAY && request_pin(&grpc, 100 + other_requests).await?.is_ok() {
+        other_requests += 1;
     }
-    let sent = granted.len();
+    let sms_count = granted_requests.len();
     ensure!(
-        sent > 0 && sent + others == PER_DAY,
-        "{sent} SMS, then {others} of {PER_DAY}"
+        sms_count > 0 && sms_count + other_requests == PER_DAY,
+        "{sms_count} SMS, then {other_requests} of {PER_DAY}"
     );
     cluster.tear_down().await
 }
@@ -84,15 +85,19 @@ async fn sms_fair_share_applies_to_every_address_format() -> Result<()> {
         |n| format!("2001:0:{n:x}:{n:x}:0:{n:x}:3fff:fdfb"),
         |_| "64:ff9b::c000:205".to_owned(),
     ];
-    let (cluster, _phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
+    let (cluster, _sms_inbox) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
     let (proxy, mut numbers) = (Grpc::connect(&cluster).await?, 0..);
     for source in sources {
-        let mut granted = 0;
+        let mut granted_requests = 0;
         for (n, number) in (0..2 * SHARE).zip(&mut numbers) {
             let client = proxy.with_forwarded_for(&source(n));
-            granted += usize::from(request_pin(&client, number).await?.is_ok());
+            granted_requests += usize::from(request_pin(&client, number).await?.is_ok());
         }
-        ensure!(granted == SHARE, "{}: {granted} SMS", source(1));
+        ensure!(
+            granted_requests == SHARE,
+            "{}: {granted_requests} SMS",
+            source(1)
+        );
     }
     cluster.tear_down().await
 }
@@ -109,7 +114,7 @@ async fn one_user_cannot_exhaust_the_connection_limit() -> Result<()> {
         maximum: files,
     };
     rustix::process::setrlimit(rustix::process::Resource::Nofile, files)?;
-    let (cluster, _phones) = start(Setup::nodes(1).toml("[session]\nsessions_max = 20")).await?;
+    let (cluster, _sms_inbox) = start(Setup::nodes(1).toml("[session]\nsessions_max = 20")).await?;
     let users = add_users(&cluster, 0..4).await?;
     let attacker = &users[0];
     let occupy = async |_| {
@@ -118,12 +123,15 @@ async fn one_user_cannot_exhaust_the_connection_limit() -> Result<()> {
             .await?;
         anyhow::Ok((grpc.session(hello(attacker, false)).await, grpc))
     };
-    let held = stream::iter(0..CONNECTIONS).map(occupy);
-    let mut held: Vec<_> = held.buffer_unordered(50).collect().await;
-    ensure!(held.iter().flatten().count() > 1_024, "too few connections");
+    let connections = stream::iter(0..CONNECTIONS).map(occupy);
+    let mut connections: Vec<_> = connections.buffer_unordered(50).collect().await;
+    ensure!(
+        connections.iter().flatten().count() > 1_024,
+        "too few connections"
+    );
     for other in &users[1..] {
         let grpc = Grpc::connect(&cluster).await?;
-        held.push(Ok((Ok(grpc.session(hello(other, true)).await?), grpc)));
+        connections.push(Ok((Ok(grpc.session(hello(other, true)).await?), grpc)));
     }
     cluster.tear_down().await
 }
@@ -152,22 +160,23 @@ pub(super) async fn upload(cluster: &TestCluster, path: &str, bytes: usize) -> R
 async fn limits_transfers_per_network_across_all_links() -> Result<()> {
     const SHARE: usize = 64;
     const FILE_BYTES: usize = 2 << 20;
-    let (cluster, _phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
-    let mut started = Vec::new();
+    let (cluster, _sms_inbox) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
+    let mut downloads = Vec::new();
     for owner in add_users(&cluster, 0..3).await? {
         let (put, get) =
             request_slot(&mut log_in_xmpp(&cluster, &owner).await?, FILE_BYTES).await?;
         upload(&cluster, &put, FILE_BYTES).await?;
-        let stream = super::wire::connect(&cluster, cluster.local.node(1).client_address()).await?;
+        let stream =
+            super::raw_clients::connect(&cluster, cluster.local.node(1).client_address()).await?;
         let attacker = Grpc::from_stream(stream, 1)
             .await?
             .with_forwarded_for("192.0.2.1");
         for _ in 0..SHARE / 2 {
-            started.push(attacker.http("GET", &get, Bytes::new()).await?);
+            downloads.push(attacker.http("GET", &get, Bytes::new()).await?);
         }
     }
-    started.retain(|response| response.status().is_success());
-    ensure!(started.len() == SHARE, "{} downloads", started.len());
+    downloads.retain(|response| response.status().is_success());
+    ensure!(downloads.len() == SHARE, "{} downloads", downloads.len());
     cluster.tear_down().await
 }
 
@@ -177,7 +186,7 @@ async fn upload_bandwidth_is_shared_fairly_between_users() -> Result<()> {
     const UPLOADS: usize = 16;
     const FILE_BYTES: usize = 512 << 10;
     let setup = Setup::nodes(1).toml("[media]\nupload_bytes_per_second = 2000000");
-    let (cluster, _phones) = start(setup).await?;
+    let (cluster, _sms_inbox) = start(setup).await?;
     let users = add_users(&cluster, 0..2).await?;
     let mut attacker = log_in_xmpp(&cluster, &users[0]).await?;
     let mut paths = Vec::new();

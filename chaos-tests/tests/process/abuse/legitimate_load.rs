@@ -10,12 +10,12 @@ use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
 
 use super::budgets::{BEHIND_PROXY, request_pin};
-use super::wire::{Grpc, frame};
+use super::raw_clients::{Grpc, frame};
 use super::{accounts, add_users, hello, phone, start};
 
 #[tokio::test]
 async fn gateway_reconnects_100_sessions_on_one_connection() -> Result<()> {
-    let (cluster, _phones) = start(Setup::nodes(1)).await?;
+    let (cluster, _sms_inbox) = start(Setup::nodes(1)).await?;
     let users = add_users(&cluster, 0..100).await?;
     // Pause the node so that it receives all requests simultaneously.
     cluster.local.node(1).pause()?;
@@ -26,16 +26,16 @@ async fn gateway_reconnects_100_sessions_on_one_connection() -> Result<()> {
         sessions.push(grpc.start_session(&hello).await?);
     }
     cluster.local.node(1).resume()?;
-    for first in try_join_all(sessions.iter_mut().map(|it| it.expect_frame())).await? {
+    for first in try_join_all(sessions.iter_mut().map(|session| session.expect_frame())).await? {
         ensure!(matches!(first, Out::Welcome(_)), "{first:?}");
     }
     cluster.finish().await
 }
 
-/// The calls are not retried, so success means that none was rate limited.
+/// The calls are not retried, so success means that no call was rate limited.
 #[tokio::test]
 async fn five_hundred_users_join_through_one_invite_link() -> Result<()> {
-    let (cluster, _phones) = start(Setup::nodes(1)).await?;
+    let (cluster, _sms_inbox) = start(Setup::nodes(1)).await?;
     let users = add_users(&cluster, 0..501).await?;
     let owner = accounts(&cluster)?.login(&users[0])?;
     let group = owner.create_group("Festival", Vec::new()).await?.group;
@@ -52,18 +52,18 @@ async fn five_hundred_users_join_through_one_invite_link() -> Result<()> {
     cluster.finish().await
 }
 
-/// The address book consumes the entire lookup budget. The later groups exceed the teacher's rate
-/// limit, so the client library has to wait.
+/// Looking up the address book consumes the entire lookup budget. Creating the later groups exceeds
+/// the teacher's rate limit, so the client library has to wait.
 #[tokio::test]
 async fn teacher_creates_several_groups_from_the_same_500_contacts() -> Result<()> {
-    let (cluster, _phones) = start(Setup::nodes(1)).await?;
+    let (cluster, _sms_inbox) = start(Setup::nodes(1)).await?;
     let users = add_users(&cluster, 0..501).await?;
     let teacher = accounts(&cluster)?.login(&users[500])?;
-    let mut found = Vec::new();
+    let mut contacts = Vec::new();
     for numbers in [0..500, 1_000..1_800, 2_000..2_800] {
-        found.extend(teacher.find_contacts(numbers.map(phone).collect()).await?);
+        contacts.extend(teacher.find_contacts(numbers.map(phone).collect()).await?);
     }
-    let members: Vec<_> = found.into_iter().map(|contact| contact.user).collect();
+    let members: Vec<_> = contacts.into_iter().map(|contact| contact.user).collect();
     ensure!(members.len() == 500);
     for _ in 0..5 {
         teacher.create_group("School", members.clone()).await?;
@@ -74,19 +74,19 @@ async fn teacher_creates_several_groups_from_the_same_500_contacts() -> Result<(
 /// Users sign up 20 at a time, without retries. Every tenth user needs a second SMS.
 #[tokio::test]
 async fn office_of_300_signs_up_from_one_address() -> Result<()> {
-    let (cluster, phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
+    let (cluster, sms_inbox) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
     let sign_up = async |number| {
         let office = Grpc::connect(&cluster)
             .await?
             .with_forwarded_for("192.0.2.1");
-        let rejected = |error| anyhow!("user {number}: {error:?}");
+        let to_error = |error| anyhow!("user {number}: {error:?}");
         if number % 10 == 0 {
-            let mistyped = request_pin(&office, 1_000 + number).await?;
-            mistyped.map_err(rejected)?;
+            let mistyped_request = request_pin(&office, 1_000 + number).await?;
+            mistyped_request.map_err(to_error)?;
         }
-        let request = request_pin(&office, number).await?.map_err(rejected)?;
+        let request = request_pin(&office, number).await?.map_err(to_error)?;
         let verify = VerifyPinRequest {
-            pin: phones.wait_for_pin(&request.phone, 0).await?,
+            pin: sms_inbox.wait_for_pin(&request.phone, 0).await?,
             user: request.phone,
             secret: request.secret,
             device_name: "phone".to_owned(),
@@ -96,12 +96,12 @@ async fn office_of_300_signs_up_from_one_address() -> Result<()> {
         office
             .call(None, "VerifyPin", &verify)
             .await?
-            .map_err(rejected)
+            .map_err(to_error)
     };
-    let all = stream::iter(0..300).map(sign_up).buffer_unordered(20);
+    let sign_ups = stream::iter(0..300).map(sign_up).buffer_unordered(20);
     tokio::select! {
-        signed_up = all.try_collect::<Vec<_>>() => drop(signed_up?),
-        () = phones.receive() => {}
+        result = sign_ups.try_collect::<Vec<_>>() => drop(result?),
+        () = sms_inbox.receive() => {}
     }
     cluster.finish().await
 }

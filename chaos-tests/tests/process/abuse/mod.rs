@@ -3,37 +3,37 @@
 //! The tests derive their requests from the protocol descriptors and the node's source code, so
 //! they also cover requests that are added later.
 
+mod account_enumeration;
 mod amplification;
 mod budgets;
+mod connection_memory;
+mod head_of_line_blocking;
 mod legitimate_load;
-mod memory;
-mod oracle;
-mod recipients;
-mod requests;
-mod wire;
+mod raw_clients;
+mod request_generator;
 
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use roost_chaos_tests::sms_inbox::SmsInbox;
+use raw_clients::{Grpc, Session};
+use roost_chaos_tests::fake_sms_inbox::SmsInbox;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
-use roost_chaos_tests::xmpp::{Account, XmppClient, attribute};
+use roost_chaos_tests::xmpp_client::{Account, XmppClient, attribute};
 use roost_client::{Accounts, Credentials};
 use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest};
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{self, Attach, Hello, client_frame};
-use wire::{Grpc, Session};
 
 /// Starts one node that can send SMS. Unlike in other tests, message rate limits are enforced.
 async fn start(setup: Setup) -> Result<(TestCluster, SmsInbox)> {
-    let mut phones = SmsInbox::start().await?;
-    let mut cluster = TestCluster::prepare(setup, |config| phones.configure(config))?;
+    let mut sms_inbox = SmsInbox::start().await?;
+    let mut cluster = TestCluster::prepare(setup, |config| sms_inbox.configure(config))?;
     let env = &mut cluster.local.node_mut(1).overrides_mut().env;
     env.retain(|name, _| !name.to_string_lossy().ends_with("_PER_SECOND"));
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
-    Ok((cluster, phones))
+    Ok((cluster, sms_inbox))
 }
 
 /// Returns a valid phone number.
@@ -72,7 +72,7 @@ fn hello(device: &Credentials, attach: bool) -> Hello {
 
 /// Returns a `Send` frame of kind `Text` at this producer position.
 fn text_frame(to: String, position: u64, body: Vec<u8>) -> Result<v1::ClientFrame> {
-    Ok(wire::frame(client_frame::Frame::Send(v1::Send {
+    Ok(raw_clients::frame(client_frame::Frame::Send(v1::Send {
         id: format!("text-{position}"),
         to,
         producer_id: 1,
@@ -153,8 +153,9 @@ impl Barrier {
         })
     }
 
-    /// Sends notices through the outbox, behind all existing rows. Adding a member takes three
-    /// trips: the invitation, its response, and the notice to the other members.
+    /// Sends notices through the outbox, where they queue behind all existing rows. Does so three
+    /// times, because adding a member takes three trips through the outbox: the invitation, its
+    /// response, and the notice to the other members.
     async fn wait(&mut self) -> Result<()> {
         for _ in 0..3 {
             self.renames += 1;

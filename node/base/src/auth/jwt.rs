@@ -115,7 +115,8 @@ impl PublicKeys {
         self.verify_signature(&decode_json(header)?, signed, signature)?;
         let payload: Payload = decode_json(payload)?;
         let audiences = payload.aud.as_array();
-        if payload.aud != audience && !audiences.is_some_and(|all| all.contains(&audience.into())) {
+        if payload.aud != audience && !audiences.is_some_and(|list| list.contains(&audience.into()))
+        {
             return Err(Error::Audience);
         }
         if !issuer.is_empty() && payload.iss.as_deref() != Some(issuer) {
@@ -166,7 +167,14 @@ impl Key {
     fn parse(key: &Value) -> Option<Self> {
         let part = |name: &str| URL_SAFE_NO_PAD.decode(key[name].as_str()?).ok();
         // Some libraries emit a leading zero byte, which `ring` rejects.
-        let number = |name| Some(part(name)?.into_iter().skip_while(|it| *it == 0).collect());
+        let number = |name| {
+            Some(
+                part(name)?
+                    .into_iter()
+                    .skip_while(|byte| *byte == 0)
+                    .collect(),
+            )
+        };
         Some(match (key["kty"].as_str()?, key["crv"].as_str()) {
             _ if key["use"] == "enc" => return None,
             ("OKP", Some("Ed25519")) => Self::Ed25519(part("x")?),
@@ -189,7 +197,7 @@ impl Key {
             (Self::Rsa(key), _) => {
                 let parameters = rsa_parameters(algorithm);
                 return parameters
-                    .is_some_and(|it| key.verify(it, message, signature_bytes).is_ok());
+                    .is_some_and(|params| key.verify(params, message, signature_bytes).is_ok());
             }
             _ => return false,
         };

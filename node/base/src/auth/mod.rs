@@ -1,9 +1,10 @@
-//! Authentication with device keys and the admin token. Does no I/O except on the token file.
+//! Authentication with device keys and the admin token. Performs no I/O except on the token file.
 //!
 //! Only SHA-256 hashes of secrets are stored, and they are compared in constant time. The exception
 //! is SCRAM's `ServerKey`, which authenticates the server to a client and is not sufficient to log
-//! in. Both kinds of secret are 32 machine-generated random bytes, so a slow password hash is
-//! unnecessary. Secrets are never printed: their types have a redacted `Debug` and no `Display`.
+//! in. Device keys and the admin token both consist of 32 machine-generated random bytes, so a slow
+//! password hash is unnecessary. Secrets are never printed: their types have a redacted `Debug` and
+//! no `Display`.
 
 pub mod jwt;
 mod password;
@@ -22,7 +23,7 @@ use ring::hmac;
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
-use crate::types::UserHash;
+use crate::ids::UserHash;
 
 /// Length of a secret and of its hash.
 pub const SECRET_BYTES: usize = 32;
@@ -286,7 +287,7 @@ impl ClusterSecret {
         hash(&self.secret, "code", &[user.as_bytes(), code.as_bytes()])
     }
 
-    /// Returns a MAC that proves that this cluster created a link with these parts.
+    /// Returns a MAC over the parts of a link, which proves that this cluster created the link.
     #[must_use]
     pub fn link_hash(&self, parts: &[&[u8]]) -> [u8; 32] {
         hash(&self.secret, "link", parts)
@@ -305,7 +306,7 @@ impl ClusterSecret {
         URL_SAFE_NO_PAD.encode(hash(&self.secret, "webhook", &parts))
     }
 
-    /// Returns a 64-bit keyed hash of the parts, for uses in memory and in rows where 64 bits are
+    /// Returns a 64-bit keyed hash of the parts, for in-memory use and for rows where 64 bits are
     /// enough.
     #[must_use]
     pub fn hash_u64(&self, purpose: &str, parts: &[&[u8]]) -> u64 {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::{Sms, SmsProvider, Storage, Web};
 
-/// Maximum size of unflushed writes: half of the write-ahead log, which would otherwise force a
-/// flush earlier.
+/// Maximum size of unflushed writes. It is half the size of the write-ahead log, which would
+/// otherwise fill up and force an earlier flush.
 const WRITE_BUFFER_BYTES_MAX: u64 = 128 << 20;
 
 impl Storage {
@@ -34,8 +34,8 @@ impl Storage {
     /// receives a snapshot.
     ///
     /// A deleted message stays in the log for this long, and a snapshot may then pin it for
-    /// [`Self::snapshot_ttl`]. Together they make up half of `purge_deadline_ms`. The other half
-    /// covers the intervals between log purges and between purges of deleted rows.
+    /// [`Self::snapshot_ttl`]. These two periods add up to half of `purge_deadline_ms`. The other
+    /// half covers the intervals between log purges and between purges of deleted rows.
     #[must_use]
     pub fn log_retention(&self) -> Duration {
         Duration::from_millis(self.purge_deadline_ms / 3)
@@ -75,6 +75,6 @@ impl Web {
         let candidates = ["web", "../share/roost/web"].map(|path| binary.with_file_name(path));
         candidates
             .into_iter()
-            .find(|it| it.join("index.html").exists())
+            .find(|dir| dir.join("index.html").exists())
     }
 }

@@ -2,15 +2,15 @@
 //! defaults.
 //!
 //! An unknown key, a value of the wrong type, or an out-of-range value is an error that names the
-//! key, so a node that starts is running with exactly the settings as written. In the environment,
+//! key, so a node never starts with settings that differ from those specified. In the environment,
 //! `ROOST_RAFT__ELECTION_TIMEOUT_MS=500` sets `raft.election_timeout_ms`, and `ROOST__NAME=a` sets
-//! the top-level `name`. A variable whose name differs from a valid one only in its underscores is
+//! the top-level `name`. A variable whose name differs from a valid name only in its underscores is
 //! an error. Other variables without a double underscore (`ROOST_SERVER`, and those that Kubernetes
 //! sets for a Service named roost) are ignored.
 
 mod derived;
-mod memory;
 mod reload;
+mod session_capacity;
 mod settings;
 mod validate;
 
@@ -40,7 +40,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The file is not valid TOML, or has an unknown key or a value of the wrong type.
-    #[error("config file {}: {}", path.display(), one_line(source))]
+    #[error("config file {}: {}", path.display(), format_toml_error(source))]
     File {
         /// Path of the file.
         path: PathBuf,
@@ -77,7 +77,7 @@ pub enum Error {
     #[error("--set expects key=value, for example --set raft.election_timeout_ms=500")]
     MalformedFlag,
     /// All sources were read, but the merged values are not a valid config.
-    #[error("config: {}", one_line(.0))]
+    #[error("config: {}", format_toml_error(.0))]
     Invalid(#[source] Box<toml::de::Error>),
     /// A number is out of range.
     #[error("config: {key} = {value} is out of range; expected {min} to {max}")]
@@ -117,7 +117,7 @@ pub enum Error {
         /// The cluster's value.
         fixed: u32,
     },
-    /// A setting is invalid or conflicts with another.
+    /// A setting is invalid or conflicts with another setting.
     #[error("config: {key} {problem}")]
     Rejected {
         /// The setting.
@@ -232,8 +232,8 @@ impl Config {
         exposed.filter(|_| self.tls.certificate.as_os_str().is_empty())
     }
 
-    /// Returns `listen.xmpps` if that port is enabled, which requires the node or a proxy to
-    /// terminate TLS.
+    /// Returns `listen.xmpps` if that port is enabled. It is enabled only if the node or a proxy
+    /// terminates TLS.
     #[must_use]
     pub fn xmpps(&self) -> Option<SocketAddr> {
         let has_certificate = !self.tls.certificate.as_os_str().is_empty();
@@ -338,7 +338,8 @@ fn variable_names(defaults: &Table) -> Vec<String> {
     names.iter().map(|name| name.to_ascii_uppercase()).collect()
 }
 
-/// Rejects a variable with wrong underscores, such as `ROOST_DATA_DIR` for `ROOST__DATA_DIR`.
+/// Rejects a variable with misplaced or missing underscores, such as `ROOST_DATA_DIR` for
+/// `ROOST__DATA_DIR`.
 fn check_underscores(name: &str, variables: &[String]) -> Result<(), Error> {
     let words = |name: &str| {
         let words = name.split('_').filter(|word| !word.is_empty());
@@ -452,7 +453,7 @@ fn merge(table: &mut Table, overrides: Table) {
 }
 
 /// Formats a TOML error on one line, without the source snippet.
-fn one_line(error: &toml::de::Error) -> String {
+fn format_toml_error(error: &toml::de::Error) -> String {
     let text = error.to_string();
     let lines = text
         .lines()

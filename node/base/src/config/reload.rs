@@ -40,8 +40,8 @@ pub struct ReloadOutcome {
 impl Config {
     /// Loads the config like [`Config::load`], for a node that is currently running with `self`.
     ///
-    /// A truncated file is often valid TOML, and lowering limits deletes messages and devices. Such
-    /// a file either ends in the middle of a line or lacks entire lines, so both cases are
+    /// A truncated file is often valid TOML, and lowering limits deletes messages and devices. A
+    /// truncated file either ends in the middle of a line or lacks entire lines, so both cases are
     /// rejected.
     ///
     /// # Errors

@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-use super::{Error, memory};
+use super::{Error, session_capacity};
 
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
@@ -53,8 +53,8 @@ macro_rules! section {
                 Ok(())
             }
 
-            /// Returns the section's description, and the name, range and description of each
-            /// setting.
+            /// Returns the section's description, along with the name, range and description of
+            /// each setting.
             pub fn documentation() -> (&'static str, Vec<Documentation>) {
                 (concat!($($doc),*).trim(), vec![$(Documentation {
                     field: stringify!($field),
@@ -88,7 +88,8 @@ section! {
         /// node is identified by an id in its data directory.
         name: String = host_name();
         /// Allows serving clients on non-loopback addresses without `tls.certificate`, for use
-        /// behind a proxy that terminates TLS. Otherwise such a node fails to start.
+        /// behind a proxy that terminates TLS. Without this setting, a node configured that way
+        /// fails to start.
         insecure: bool = false;
         /// Interval between the canary messages that the node sends to itself through each shard to
         /// measure loss and latency. 0 disables the canary.
@@ -177,9 +178,9 @@ section! {
     /// address in `listen`.
     Advertise {
         /// Address to which other nodes redirect their clients when they shut down. If it is empty
-        /// and the node listens on all addresses (`0.0.0.0`) or `proxy.client` is set, clients are
-        /// not redirected to this node. They reconnect to the address that they already have, such
-        /// as a load balancer's.
+        /// and either the node listens on all addresses (`0.0.0.0`) or `proxy.client` is set,
+        /// clients are not redirected to this node. They reconnect to the address that they already
+        /// have, such as a load balancer's.
         client: String = String::new();
         /// Address for other nodes. Required if the node listens on all addresses, because other
         /// nodes cannot connect to `0.0.0.0`.
@@ -195,8 +196,8 @@ section! {
         /// other address are treated as direct clients.
         trusted: Vec<String> = Vec::new();
         /// Method by which the proxies report the client address on `listen.client`:
-        /// `x-forwarded-for`, or `proxy-protocol` (version 1 or 2, which they must then send).
-        /// Empty disables forwarding.
+        /// `x-forwarded-for`, or `proxy-protocol` (version 1 or 2; the proxies must then send the
+        /// PROXY header). Empty disables forwarding.
         client: Forwarding = Forwarding::Off;
         /// Like `proxy.client`, for `listen.web`.
         web: Forwarding = Forwarding::Off;
@@ -239,10 +240,10 @@ section! {
         /// backend. It is reloaded after one minute, and when a token uses an unknown key. Empty
         /// disables token login.
         jwks: String = String::new();
-        /// Required `aud` claim of these tokens. Rejects tokens that were signed with the same keys
-        /// for another purpose.
+        /// Required `aud` claim of user tokens. The check rejects tokens that were signed with the
+        /// same keys for another purpose.
         audience: String = "roost".to_owned();
-        /// Required `iss` claim of these tokens. Set it if the keys belong to a provider that has
+        /// Required `iss` claim of user tokens. Set it if the keys belong to a provider that has
         /// other customers. Empty disables the check.
         issuer: String = String::new();
         /// Webhook hosts that may be on a private network and may be called without TLS. All other
@@ -256,28 +257,29 @@ section! {
     /// different values fails to start.
     Cluster {
         /// Peer addresses (`host:port`) of the bootstrap nodes. Must be the same on every node. A
-        /// node whose own address is not listed joins their cluster. If empty, the node bootstraps
-        /// a cluster on its own.
+        /// node whose own address is not listed joins the cluster of the listed nodes. If empty,
+        /// the node bootstraps a cluster on its own.
         initial_nodes: Vec<String> = Vec::new();
         /// Shared secrets that nodes use to authenticate each other; generate one with
-        /// `roost token`. A node uses the first and accepts all, so tokens can be rotated with
-        /// rolling restarts. Optional only for a single-node cluster on loopback.
+        /// `roost token`. A node presents the first token and accepts any of them, so tokens can be
+        /// rotated with rolling restarts. Optional only for a single-node cluster on loopback.
         tokens: Vec<Token> = Vec::new();
         /// Number of user shards. Must be a power of two, and cannot be changed later; see [how to
-        /// choose it](OPERATIONS.md#bootstrap-a-cluster). 0 uses the existing cluster's value, or 16
-        /// for a new cluster.
+        /// choose it](OPERATIONS.md#bootstrap-a-cluster). 0 uses the existing cluster's value, or
+        /// 16 for a new cluster.
         shards: u32 = 0, within 0..=65_536;
-        /// Number of replicas per shard, each on a different node. While there are fewer nodes,
-        /// every node hosts one. 0 uses the existing cluster's value, or 3 for a new cluster.
+        /// Number of replicas per shard, each on a different node. If the cluster has fewer nodes
+        /// than this, every node hosts one replica of each shard. 0 uses the existing cluster's
+        /// value, or 3 for a new cluster.
         replication_factor: u32 = 0, within 0..=7;
         /// Failure domain of this node, such as a rack or data center. Replicas of a shard are
         /// placed in different zones as long as there are at least as many zones as replicas. `a/1`
         /// means host 1 in data center `a`: replicas are spread across data centers first, and then
         /// across hosts. If empty, the node is its own zone.
         zone: String = String::new();
-        /// Time for which a node must be unresponsive before a new disk with the same name and peer
-        /// address replaces it, unless a shard still needs the old disk. The old disk can never
-        /// rejoin.
+        /// Time for which a node must be unresponsive before it is replaced by a node with a new
+        /// disk and the same name and peer address, unless a shard still needs the old disk. The
+        /// old disk can never rejoin.
         replace_after_ms: u64 = 10 * MINUTE, within 1_000..=DAY;
     }
 }
@@ -293,13 +295,13 @@ section! {
         /// Maximum total size of the Raft logs of all replicas on the node. Beyond it, the longest
         /// logs are purged first.
         log_bytes_max: u64 = 512 * MIB, within MIB..=1024 * GIB;
-        /// Rate limit for outgoing snapshots and backups, shared by all replicas on the node, so
-        /// that they do not delay messages. A snapshot that is not sent within one sixth of
-        /// `storage.purge_deadline_ms` restarts with a separate limit, which doubles on each
-        /// attempt.
+        /// Rate limit for outgoing snapshots and backups, so that they do not delay messages. It is
+        /// shared by all replicas on the node. A snapshot transfer that does not finish within one
+        /// sixth of `storage.purge_deadline_ms` restarts with a separate limit, which doubles on
+        /// each attempt.
         snapshot_bytes_per_second: u64 = 32 * MIB, within MIB..=64 * GIB;
-        /// Interval in which the replicas of every shard are checked for consistency once, one
-        /// shard at a time. 0 disables the checks.
+        /// Interval between consistency checks of each shard's replicas. Shards are checked one at
+        /// a time. 0 disables the checks.
         consistency_check_interval_ms: u64 = HOUR, within 0..=30 * DAY;
     }
 }
@@ -308,24 +310,23 @@ section! {
     /// Limits on user queues and on the state stored about senders.
     Queue {
         /// Maximum number of entries in a user's queue. A full queue evicts the oldest entries that
-        /// one of the user's devices has acknowledged. If there are none, sends fail with the final
-        /// error `QUEUE_FULL`.
+        /// one of the user's devices has acknowledged. If no entries can be evicted, sends fail
+        /// with the final error `QUEUE_FULL`.
         entries_max: u64 = 100_000, within 1..=100_000_000;
         /// Maximum size of a user's queue. A full queue behaves as described for `entries_max`.
         bytes_max: u64 = 64 * MIB, within MIB..=64 * GIB;
         /// Maximum time to live of a message, and the default if the sender sets none. Larger
         /// values are rejected with `INVALID`.
         ttl_max_ms: u64 = 30 * DAY, within 1..=3650 * DAY;
-        /// Maximum size of a message body. Larger sends fail with the final error
-        /// `TOO_LARGE`.
+        /// Maximum size of a message body. Larger sends fail with the final error `TOO_LARGE`.
         body_bytes_max: u64 = 64 * KIB, within 1..=MIB;
         /// Time for which a message id is retained for deduplication, counted from its acceptance
         /// and again from its expiry. Older sends are rejected with `ID_TOO_OLD`. Rounded up to
         /// whole days.
         dedup_window_ms: u64 = 7 * DAY, within MINUTE..=365 * DAY;
-        /// Maximum number of message ids retained per sender device and shard. Beyond it, the
-        /// oldest are evicted before `dedup_window_ms` has elapsed, and messages of that age are
-        /// rejected with `ID_TOO_OLD`.
+        /// Maximum number of message ids retained per sender device and shard. Beyond this limit,
+        /// the oldest ids are evicted before `dedup_window_ms` has elapsed, and messages as old as
+        /// the evicted ids are rejected with `ID_TOO_OLD`.
         sender_ids_max: u64 = 1_000_000, within 1..=1_000_000_000;
     }
 }
@@ -333,10 +334,10 @@ section! {
 section! {
     /// Client sessions.
     Session {
-        /// Maximum number of sessions on this node. Beyond it, new clients are redirected to
-        /// another node. The default is the number that fits in three quarters of the memory
-        /// available to the process, at 56 KiB each.
-        sessions_max: usize = memory::session_capacity(), within 1..=10_000_000;
+        /// Maximum number of sessions on this node. Beyond this limit, new clients are redirected
+        /// to another node. The default is the number of sessions that fit in three quarters of the
+        /// memory available to the process, at 56 KiB each.
+        sessions_max: usize = session_capacity::session_capacity(), within 1..=10_000_000;
         /// Maximum number of messages per second that one user may send across all sessions and
         /// nodes, with a burst of ten times that number. Further sends fail with the retryable
         /// error `OVERLOADED`, which includes the retry delay. 0 disables the limit.
@@ -352,7 +353,7 @@ section! {
 section! {
     /// Disk usage and caches.
     Storage {
-        /// Percentage of the file system's bytes and inodes to keep free. Below it, the node
+        /// Percentage of the file system's bytes and inodes to keep free. If less is free, the node
         /// transfers leadership away and rejects sends with the retryable error `DISK_LOW`. 0
         /// disables the reserve.
         disk_reserve_percent: u32 = 10, within 0..=90;
@@ -384,8 +385,8 @@ section! {
         /// Country calling codes of the phone numbers that may sign up, such as `49`. Empty allows
         /// all countries.
         countries: Vec<String> = Vec::new();
-        /// Maximum number of SMS that the cluster may send per day (UTC). Beyond it, PIN requests
-        /// fail with `TOO_MANY_REQUESTS`.
+        /// Maximum number of SMS messages that the cluster may send per day (UTC). Beyond this
+        /// limit, PIN requests fail with `TOO_MANY_REQUESTS`.
         per_day_max: u64 = 1000, within 1..=1_000_000_000;
         /// App name shown in the SMS.
         app_name: String = "Roost".to_owned();
@@ -451,8 +452,8 @@ section! {
     /// level.
     Log {
         /// Log filter in `tracing` syntax, such as `info` or `info,roost_cluster::peer=debug`.
-        /// openraft is off by default because it logs every heartbeat; use the metrics to see its
-        /// state.
+        /// Logging from openraft is off by default because it logs every heartbeat; use the metrics
+        /// to see its state.
         filter: String = "info,openraft=off".to_owned();
         /// Log format: `text`, or `json` for one JSON object per line.
         format: LogFormat = LogFormat::Text;

@@ -89,13 +89,16 @@ fn ignores_unrelated_variables() {
 /// directory.
 #[test]
 fn rejects_variable_with_wrong_underscores() {
-    for right in variable_names(&defaults()) {
-        let wrong = format!("ROOST_{}", right["ROOST_".len()..].replace("__", "_"));
-        let wrong = wrong.replace("ROOST__", "ROOST_");
-        let error = load_error("", &[(&wrong, "1")], &[]);
+    for correct_name in variable_names(&defaults()) {
+        let misspelled_name = format!(
+            "ROOST_{}",
+            correct_name["ROOST_".len()..].replace("__", "_")
+        );
+        let misspelled_name = misspelled_name.replace("ROOST__", "ROOST_");
+        let error = load_error("", &[(&misspelled_name, "1")], &[]);
         assert_eq!(
             error,
-            format!("unknown variable {wrong}: the correct name is {right}")
+            format!("unknown variable {misspelled_name}: the correct name is {correct_name}")
         );
     }
     let error = load_error("", &[("ROOST__RAFT__ELECTION_TIMEOUT_MS", "100")], &[]);
@@ -124,7 +127,7 @@ fn lists_accept_toml_or_comma_syntax() {
     for text in ["[127.0.0.1:7500]", "[7500]", r#"["127.0.0.1:7500"], []"#] {
         let error = read(text).expect_err(text).to_string();
         assert!(
-            error.contains(r#"a list like a,b or ["a", "b"]"#),
+            error.contains(r#"a list such as a,b or ["a", "b"]"#),
             "{error}"
         );
     }
@@ -210,9 +213,9 @@ fn rejects_invalid_values() {
 
 #[test]
 fn non_loopback_listeners_require_tls_or_opt_in() {
-    let exposed = "[listen]\nclient = \"0.0.0.0:7400\"";
-    assert!(load_error(exposed, &[], &[]).contains("insecure = true"));
-    let config = load(exposed, &[("ROOST__INSECURE", "true")], &[]).expect("valid");
+    let exposed_config = "[listen]\nclient = \"0.0.0.0:7400\"";
+    assert!(load_error(exposed_config, &[], &[]).contains("insecure = true"));
+    let config = load(exposed_config, &[("ROOST__INSECURE", "true")], &[]).expect("valid");
     assert_eq!(
         config.advertised_client(),
         "",
@@ -221,7 +224,7 @@ fn non_loopback_listeners_require_tls_or_opt_in() {
     let error = load_error("[listen]\npeer = \"0.0.0.0:7500\"", &[], &[]);
     assert!(error.contains("advertise.peer must be set"), "{error}");
     let config = load(
-        exposed,
+        exposed_config,
         &[],
         &["insecure=true", "advertise.client=roost.example:7400"],
     )
@@ -230,7 +233,7 @@ fn non_loopback_listeners_require_tls_or_opt_in() {
     assert_eq!(config.advertised_peer(), "127.0.0.1:7500");
     assert_eq!(config.plaintext_listener(), Some(config.listen.client));
     let tls = "[tls]\ncertificate = \"tls.crt\"\nkey = \"tls.key\"\n";
-    let config = load(&format!("{tls}{exposed}"), &[], &[]).expect("encrypted");
+    let config = load(&format!("{tls}{exposed_config}"), &[], &[]).expect("encrypted");
     assert_eq!(config.plaintext_listener(), None);
     assert!(load_error("[tls]\nkey = \"a\"", &[], &[]).contains("together"));
     load("[listen]\nhttp = \"0.0.0.0:7600\"", &[], &[]).expect("this port exposes no secrets");
@@ -241,13 +244,22 @@ fn non_loopback_listeners_require_tls_or_opt_in() {
 /// Any host that can reach the peer port can try to guess a token.
 #[test]
 fn non_loopback_peers_require_strong_token() {
-    let exposed = "[listen]\npeer = \"10.0.0.1:7500\"";
-    let error = load_error(exposed, &[], &[]);
+    let exposed_config = "[listen]\npeer = \"10.0.0.1:7500\"";
+    let error = load_error(exposed_config, &[], &[]);
     assert!(error.contains("cluster.tokens is empty"), "{error}");
-    let strong = Token::generate();
-    let strong = strong.reveal();
-    load(exposed, &[], &[&format!("cluster.tokens={strong}")]).expect("valid");
-    let error = load_error(exposed, &[], &[&format!("cluster.tokens={strong},secret")]);
+    let strong_token = Token::generate();
+    let strong_token = strong_token.reveal();
+    load(
+        exposed_config,
+        &[],
+        &[&format!("cluster.tokens={strong_token}")],
+    )
+    .expect("valid");
+    let error = load_error(
+        exposed_config,
+        &[],
+        &[&format!("cluster.tokens={strong_token},secret")],
+    );
     assert!(error.contains("weak"), "{error}");
 
     let nodes = "cluster.initial_nodes=127.0.0.1:7500,127.0.0.1:7501,127.0.0.1:7502";
@@ -317,7 +329,7 @@ fn cache_sizes_add_up_to_memory_bytes() {
     }
 }
 
-/// Regression: with `0.0.0.0`, neither probes nor peers reached a pod in an IPv6-only cluster.
+/// Regression: with `0.0.0.0`, neither probes nor peers could reach a pod in an IPv6-only cluster.
 #[test]
 fn kubernetes_manifests_listen_on_both_ip_families() {
     let manifest =

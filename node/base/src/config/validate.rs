@@ -98,8 +98,8 @@ impl Config {
     }
 
     fn check_web_url(&self) -> Result<(), Error> {
-        /// First path segments of the web port's routes. With such a base path, the node could not
-        /// determine whether a proxy has already stripped the prefix.
+        /// First path segments of the web port's routes. If the base path started with one of them,
+        /// the node could not determine whether a proxy has already stripped the prefix.
         const ROUTES: [&str; 4] = ["api", "files", "media", "session"];
         if self.web.url.is_empty() {
             return Ok(());
@@ -321,7 +321,7 @@ impl Cluster {
     /// settings.
     #[must_use]
     pub fn bootstrap_params(&self) -> (u32, u32) {
-        let or_default = |set, default| if set == 0 { default } else { set };
+        let or_default = |value, default| if value == 0 { default } else { value };
         (
             or_default(self.shards, 16),
             or_default(self.replication_factor, 3),

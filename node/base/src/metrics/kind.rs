@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ::metrics::{Key, Level, Metadata, Unit, with_recorder};
 
-use crate::types::ShardId;
+use crate::ids::ShardId;
 
 /// The name, help text, unit, label and buckets of a metric.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ pub trait Label: sealed::Sealed {
 
 mod sealed {
     pub trait Sealed {}
-    impl Sealed for crate::types::ShardId {}
+    impl Sealed for crate::ids::ShardId {}
     impl Sealed for &'static str {}
 }
 
@@ -44,7 +44,7 @@ impl Label for &'static str {
     }
 }
 
-/// Whether the process-wide recorder is installed. Tests have one recorder per thread instead.
+/// Whether the process-wide recorder is installed. Tests use one recorder per thread instead.
 static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
 
 /// Records that the process-wide recorder is installed, which enables handle caching.

@@ -4,10 +4,10 @@
 //! end in `_total`. A metric has at most one label, whose cardinality is bounded: its value is a
 //! shard number or a static string ([`Label`] accepts nothing else), never a user, message id or
 //! address. A shard's gauges are set by its leader. A node that loses leadership resets them to 0,
-//! so that sums across nodes count nothing twice.
+//! so that sums across nodes do not double-count.
 //!
-//! Unlabeled handles are cached. Labeled handles are looked up on every call, so store them on hot
-//! paths.
+//! Unlabeled handles are cached. Labeled handles are looked up on every call, so hot paths should
+//! store them.
 
 mod definitions;
 mod kind;

@@ -2,14 +2,14 @@ use ::metrics::Unit;
 
 use super::definitions::ALL;
 use super::*;
-use crate::types::ShardId;
+use crate::ids::ShardId;
 
 const MODULES: &[&str] = &[
     "session", "accounts", "shard", "replica", "raft", "storage", "router", "peer", "sms", "push",
     "canary", "node", "config", "media", "webhook",
 ];
 
-/// Allowed unit suffixes of a name, before `_total`.
+/// Allowed unit suffixes of a metric name, before any `_total`.
 const UNITS: &[&str] = &[
     "seconds",
     "bytes",

@@ -22,7 +22,7 @@ pub(crate) use self::restore::{Args as RestoreArgs, run as restore};
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
-/// Interval between progress lines: on a terminal, and in a log.
+/// Intervals between progress lines: the first for a terminal, the second for a log.
 const PROGRESS_INTERVALS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
 
 /// A cluster whose latest backup is more recent than this may still be running.
@@ -190,23 +190,24 @@ async fn write(
     let (admin, mut output) = (admin.admin(server)?, Output::new(args.json));
     let warn = |error: &anyhow::Error| eprintln!("retrying: {error:#}");
     let work = repository.with_lock(async |lock| {
-        let started = Instant::now();
-        let written = backup::write(&admin, &repository, lock, &secret_file, &warn).await?;
-        let (name, contents) = (&written.name, &written.manifest);
-        let bytes = contents.shard_bytes.iter().sum::<u64>() + written.new_file_bytes;
-        output.print_line(format!("backup {name}: {}", summary(contents)))?;
+        let started_at = Instant::now();
+        let completed_backup =
+            backup::write(&admin, &repository, lock, &secret_file, &warn).await?;
+        let (name, manifest) = (&completed_backup.name, &completed_backup.manifest);
+        let bytes = manifest.shard_bytes.iter().sum::<u64>() + completed_backup.new_file_bytes;
+        output.print_line(format!("backup {name}: {}", summary(manifest)))?;
         output.print_line(format!(
             "copied and verified {}",
-            format_throughput(bytes, started)
+            format_throughput(bytes, started_at)
         ))?;
-        output.set("backup", output::backup_json(name, contents));
+        output.set("backup", output::backup_json(name, manifest));
         output.set("copied_bytes", bytes);
-        if written.newly_missing > 0 {
+        if completed_backup.newly_missing > 0 {
             return Ok(false);
         }
         // Record the backup before pruning, so that a failed prune does not also trigger the
         // stale-backup alert.
-        admin.finish_backup(contents.time_ms).await?;
+        admin.finish_backup(manifest.time_ms).await?;
         let plan = Plan::new(&repository, Scope::ReplacedBy(retention.policy(), name)).await?;
         plan.execute(&repository, lock).await?;
         output.report_prune(&plan, false, false)?;
@@ -239,12 +240,12 @@ async fn prune(args: &PruneArgs) -> Result<Exit, Failure> {
         if args.dry_run {
             return Plan::new(&repository, scope).await;
         }
-        let locked = repository.with_lock(async |lock| {
+        let locked_prune = repository.with_lock(async |lock| {
             let plan = Plan::new(&repository, scope).await?;
             plan.execute(&repository, lock).await?;
             Ok(plan)
         });
-        locked.await
+        locked_prune.await
     };
     let plan = with_progress(&repository, work).await.map_err(to_failure)?;
     let mut output = Output::new(args.repository.json);
@@ -252,7 +253,8 @@ async fn prune(args: &PruneArgs) -> Result<Exit, Failure> {
     output.finish(Ok(()))
 }
 
-/// Guards against mistaking a restore drill for the production cluster's successor.
+/// Fails if the cluster may still be running. This guards against mistaking a cluster from a
+/// restore drill for the production cluster's successor.
 async fn ensure_cluster_stopped(repository: &Repository, cluster: &str) -> anyhow::Result<()> {
     let now = Duration::from_millis(system_wall_clock()());
     for newest in repository.select(None, Some(cluster)).await? {
@@ -270,7 +272,7 @@ async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {
     let (mut backups, mut result) = (Vec::new(), Ok(()));
     for name in repository.list_backups().await.map_err(to_failure)? {
         let (text, value) = match repository.read_manifest(&name).await {
-            Ok(contents) => (summary(&contents), output::backup_json(&name, &contents)),
+            Ok(manifest) => (summary(&manifest), output::backup_json(&name, &manifest)),
             Err(error) => {
                 result = Err(Failure::new(Exit::Rejected, "some backups cannot be read"));
                 let error = format!("{error:#}");
@@ -301,29 +303,29 @@ async fn verify(args: &Selection) -> Result<Exit, Failure> {
         .await;
     let (mut backups, mut result): (Vec<Value>, _) = (Vec::new(), Ok(()));
     for name in names.map_err(to_failure)? {
-        let (states, files) = match Backup::open(&repository, name.clone()).await {
+        let (snapshot_errors, file_errors) = match Backup::open(&repository, name.clone()).await {
             Ok(mut backup) => {
                 let problems = with_progress(&repository, backup.verify()).await;
-                if problems.states.is_empty() && problems.files.is_empty() {
+                if problems.snapshots.is_empty() && problems.files.is_empty() {
                     output.print_line(format!(
                         "backup {name} is intact: {}",
                         summary(&backup.manifest)
                     ))?;
                 }
-                (problems.states, problems.files)
+                (problems.snapshots, problems.files)
             }
             Err(error) => (vec![error], Vec::new()),
         };
-        let errors: Vec<String> = states
+        let errors: Vec<String> = snapshot_errors
             .iter()
-            .chain(&files)
-            .map(|it| format!("{it:#}"))
+            .chain(&file_errors)
+            .map(|item| format!("{item:#}"))
             .collect();
         errors
             .iter()
             .try_for_each(|error| output.print_line(error.clone()))?;
         if !errors.is_empty() {
-            let consequence = if states.is_empty() {
+            let consequence = if snapshot_errors.is_empty() {
                 "can only be restored without these files; the next backup will copy them again"
             } else {
                 "cannot be restored"

@@ -8,7 +8,7 @@ use roost_server::backup::{Name, Plan, Verdict};
 use serde_json::{Map, Value, json};
 
 use crate::exit_code::{Exit, Failure};
-use crate::output::format_time;
+use crate::message_output::format_time;
 
 /// Prints lines immediately, or collects the fields of the JSON object.
 pub(super) struct Output {
@@ -73,8 +73,8 @@ impl Output {
                 plan.files
             ))?;
         }
-        let pruned = json!({"dry_run": is_dry_run, "backups": backups, "files": plan.files, "bytes": plan.bytes});
-        self.set("prune", pruned);
+        let report = json!({"dry_run": is_dry_run, "backups": backups, "files": plan.files, "bytes": plan.bytes});
+        self.set("prune", report);
         Ok(())
     }
 
@@ -90,43 +90,43 @@ impl Output {
     }
 }
 
-pub(super) fn backup_json(name: &Name, contents: &BackupManifest) -> Value {
+pub(super) fn backup_json(name: &Name, manifest: &BackupManifest) -> Value {
     json!({
         "name": name.to_string(),
         "number": name.sequence,
         "time": format_time(name.time_s * 1_000),
-        "cluster": contents.cluster_id,
-        "shards": contents.shard_bytes.len(),
-        "state_bytes": contents.shard_bytes.iter().sum::<u64>(),
-        "files": file_sizes(contents, FileCopy::Stored).count(),
-        "file_bytes": file_sizes(contents, FileCopy::Stored).sum::<u64>(),
-        "missing_files": file_sizes(contents, FileCopy::Missing).count(),
+        "cluster": manifest.cluster_id,
+        "shards": manifest.shard_bytes.len(),
+        "state_bytes": manifest.shard_bytes.iter().sum::<u64>(),
+        "files": file_sizes(manifest, FileCopy::Stored).count(),
+        "file_bytes": file_sizes(manifest, FileCopy::Stored).sum::<u64>(),
+        "missing_files": file_sizes(manifest, FileCopy::Missing).count(),
     })
 }
 
-pub(super) fn summary(contents: &BackupManifest) -> String {
+pub(super) fn summary(manifest: &BackupManifest) -> String {
     let text = format!(
         "cluster {}, {} shards ({:.1} MB), {} files ({:.1} MB)",
-        contents.cluster_id,
-        contents.shard_bytes.len(),
-        megabytes(contents.shard_bytes.iter().sum()),
-        file_sizes(contents, FileCopy::Stored).count(),
-        megabytes(file_sizes(contents, FileCopy::Stored).sum()),
+        manifest.cluster_id,
+        manifest.shard_bytes.len(),
+        megabytes(manifest.shard_bytes.iter().sum()),
+        file_sizes(manifest, FileCopy::Stored).count(),
+        megabytes(file_sizes(manifest, FileCopy::Stored).sum()),
     );
-    match file_sizes(contents, FileCopy::Missing).count() {
+    match file_sizes(manifest, FileCopy::Missing).count() {
         0 => text,
         missing => format!("{text}, {missing} files are MISSING"),
     }
 }
 
-pub(super) fn format_throughput(bytes: u64, started: Instant) -> String {
-    let (size, seconds) = (megabytes(bytes), started.elapsed().as_secs_f64());
+pub(super) fn format_throughput(bytes: u64, started_at: Instant) -> String {
+    let (size, seconds) = (megabytes(bytes), started_at.elapsed().as_secs_f64());
     format!("{size:.1} MB in {seconds:.1} s, {:.1} MB/s", size / seconds)
 }
 
 /// Returns the sizes of the files in the given state.
-fn file_sizes(contents: &BackupManifest, copy: FileCopy) -> impl Iterator<Item = u64> {
-    let files = contents.files.iter();
+fn file_sizes(manifest: &BackupManifest, copy: FileCopy) -> impl Iterator<Item = u64> {
+    let files = manifest.files.iter();
     files
         .filter(move |file| file.copy() == copy)
         .map(|file| file.size)

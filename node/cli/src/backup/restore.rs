@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use roost_server::backup::replay::{Entry, Replay, Verdict};
+use roost_server::backup::audit_log_replay::{Entry, Replay, Verdict};
 use roost_server::backup::{Backup, Name, Repository};
 use roost_server::node;
 use serde_json::{Value, json};
@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use super::output::{self, Output, format_throughput, summary};
 use super::{Selection, to_failure, with_progress};
 use crate::exit_code::{Exit, Failure};
+use crate::message_output::format_time;
 use crate::node::Settings;
-use crate::output::format_time;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -34,13 +34,13 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
-    let (config, started) = (args.settings.load()?, Instant::now());
+    let (config, started_at) = (args.settings.load()?, Instant::now());
     let mut replay = Replay::default();
     for path in &args.replay {
         let file = path.display().to_string();
         let text = fs::read_to_string(path).with_context(|| file.clone());
-        let added = text.and_then(|text| replay.add(&file, &text));
-        added.map_err(|error| Failure::usage(format!("{error:#}")))?;
+        let add_result = text.and_then(|text| replay.add(&file, &text));
+        add_result.map_err(|error| Failure::usage(format!("{error:#}")))?;
     }
     let repository = args.selection.repository.open().await?;
     let name = select_backup(&repository, &args.selection).await?;
@@ -48,20 +48,20 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     let backup = backup.context("nothing was restored; choose an older backup with --backup");
     let mut backup = backup.map_err(to_failure)?;
     let restore = node::restore(&config, &mut backup, &mut replay, args.without_lost_files);
-    let restored = with_progress(&repository, restore)
+    let restore_summary = with_progress(&repository, restore)
         .await
         .map_err(to_failure)?;
 
-    let (name, contents) = (&backup.name, &backup.manifest);
+    let (name, manifest) = (&backup.name, &backup.manifest);
     let mut output = Output::new(args.selection.repository.json);
-    output.print_line(format!("restored backup {name}: {}", summary(contents)))?;
+    output.print_line(format!("restored backup {name}: {}", summary(manifest)))?;
     output.print_line(format!(
         "verified and wrote {}",
-        format_throughput(backup.bytes(), started)
+        format_throughput(backup.bytes(), started_at)
     ))?;
     output.print_line(format!(
         "new cluster {}: {} accounts, {} queued messages",
-        restored.cluster_id, restored.accounts, restored.entries
+        restore_summary.cluster_id, restore_summary.accounts, restore_summary.entries
     ))?;
     for line in replay_report(replay.entries()) {
         output.print_line(line)?;
@@ -77,33 +77,33 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
          make sure that no node of the old cluster is running. Start this node with the same \
          settings, then start the others with empty data directories. The new admin token is in \
          {}.",
-        format_time(contents.time_ms),
+        format_time(manifest.time_ms),
         config.data_dir.display(),
     ))?;
-    output.set("backup", output::backup_json(name, contents));
-    output.set("cluster", restored.cluster_id);
-    output.set("accounts", restored.accounts);
-    output.set("queued_messages", restored.entries);
+    output.set("backup", output::backup_json(name, manifest));
+    output.set("cluster", restore_summary.cluster_id);
+    output.set("accounts", restore_summary.accounts);
+    output.set("queued_messages", restore_summary.entries);
     output.set(
         "replay",
         replay.entries().iter().map(entry_json).collect::<Vec<_>>(),
     );
-    let unresolved = replay
+    let unresolved_count = replay
         .entries()
         .iter()
-        .filter(|it| it.verdict.needs_attention())
+        .filter(|entry| entry.verdict.needs_attention())
         .count();
-    if unresolved > 0 {
+    if unresolved_count > 0 {
         eprintln!(
-            "warning: {unresolved} lines were NOT replayed or only PARTLY replayed; review them \
-             before clients connect"
+            "warning: {unresolved_count} lines were NOT replayed or only PARTLY replayed; review \
+             them before clients connect"
         );
     }
     output.finish(Ok(()))
 }
 
-/// Selects the backup to restore. Never picks between clusters, because the latest backup may come
-/// from a restore drill.
+/// Selects the backup to restore. Never chooses between clusters automatically, because the latest
+/// backup may come from a restore drill.
 async fn select_backup(repository: &Repository, selection: &Selection) -> Result<Name, Failure> {
     let names = repository
         .select(selection.backup.as_deref(), selection.cluster.as_deref())
@@ -124,7 +124,7 @@ async fn select_backup(repository: &Repository, selection: &Selection) -> Result
 /// Reports on every replayed line: individually if it needs attention, otherwise in line ranges.
 fn replay_report(entries: &[Entry]) -> Vec<String> {
     let mut ranges: BTreeMap<(&str, Verdict), Vec<(usize, usize)>> = BTreeMap::new();
-    let mut attention = Vec::new();
+    let mut attention_lines = Vec::new();
     for Entry {
         file,
         number,
@@ -141,7 +141,7 @@ fn replay_report(entries: &[Entry]) -> Vec<String> {
                 &line.name,
             ];
             let description = description.join(" ");
-            attention.push(format!(
+            attention_lines.push(format!(
                 "{file}, line {number} ({}): {}",
                 description.trim(),
                 verdict.describe()
@@ -169,7 +169,7 @@ fn replay_report(entries: &[Entry]) -> Vec<String> {
             verdict.describe()
         )
     });
-    report.chain(attention).collect()
+    report.chain(attention_lines).collect()
 }
 
 fn entry_json(entry: &Entry) -> Value {

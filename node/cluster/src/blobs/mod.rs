@@ -18,13 +18,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 pub use requests::handle_request;
 use ring::digest::{Context, SHA256};
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 
 /// Size of the blocks in which files are read and checksummed.
 pub const BLOCK_BYTES: usize = 256 << 10;
 
-/// Number of bytes between syncs of an upload. Only one upload syncs at a time, because message
-/// syncs have to wait until the disk has written this data.
+/// Number of bytes between syncs of an upload. Only one upload syncs at a time, because syncs of
+/// the message store have to wait until the disk has written the upload's data.
 const SYNC_BYTES: u64 = 1 << 20;
 
 /// Number of hex digits in an id.
@@ -80,9 +80,9 @@ pub struct BlobEntry {
 pub struct Blobs {
     directory: PathBuf,
     /// Files that are currently being modified.
-    busy: Mutex<BTreeSet<(ShardId, BlobId)>>,
+    claimed_files: Mutex<BTreeSet<(ShardId, BlobId)>>,
     /// Held while a file is synced.
-    syncing: Mutex<()>,
+    sync_lock: Mutex<()>,
     /// Whether any files existed at the last refresh.
     has_files: AtomicBool,
 }
@@ -92,7 +92,7 @@ struct Claim<'b>(&'b Blobs, (ShardId, BlobId));
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        self.0.busy.lock().remove(&self.1);
+        self.0.claimed_files.lock().remove(&self.1);
     }
 }
 
@@ -102,16 +102,16 @@ impl Blobs {
     pub fn new(directory: PathBuf) -> Self {
         Self {
             directory,
-            busy: Mutex::default(),
-            syncing: Mutex::default(),
+            claimed_files: Mutex::default(),
+            sync_lock: Mutex::default(),
             has_files: AtomicBool::new(false),
         }
     }
 
-    /// Claims a file. A canceled call keeps running in its thread, and the next call must not
-    /// interfere with it.
+    /// Claims exclusive write access to a file. This is needed because a canceled call keeps
+    /// running in its thread, and the next call must not interfere with it.
     fn claim(&self, shard: ShardId, id: BlobId) -> io::Result<Claim<'_>> {
-        if self.busy.lock().insert((shard, id)) {
+        if self.claimed_files.lock().insert((shard, id)) {
             Ok(Claim(self, (shard, id)))
         } else {
             Err(io::ErrorKind::WouldBlock.into())
@@ -151,8 +151,8 @@ impl Blobs {
     /// Fails on a disk error.
     pub fn stat(&self, shard: ShardId, id: BlobId) -> io::Result<BlobStat> {
         let path = self.path(shard, id, "");
-        if let Some(complete) = if_exists(File::open(&path))? {
-            match content_bytes(&complete) {
+        if let Some(file) = if_exists(File::open(&path))? {
+            match content_bytes(&file) {
                 Ok(bytes) => {
                     return Ok(BlobStat {
                         bytes,
@@ -180,9 +180,9 @@ impl Blobs {
     pub fn write(&self, shard: ShardId, id: BlobId, offset: u64, bytes: &[u8]) -> io::Result<u64> {
         let _claim = self.claim(shard, id)?;
         self.has_files.store(true, Ordering::Relaxed);
-        let before = self.stat(shard, id)?;
-        if before.is_complete || offset > before.bytes {
-            return Ok(before.bytes);
+        let old_stat = self.stat(shard, id)?;
+        if old_stat.is_complete || offset > old_stat.bytes {
+            return Ok(old_stat.bytes);
         }
         let path = self.path(shard, id, ".part");
         if let Some(directory) = path.parent() {
@@ -197,10 +197,10 @@ impl Blobs {
         part.write_all_at(bytes, offset)?;
         let end = offset + bytes.len() as u64;
         if end / SYNC_BYTES > offset / SYNC_BYTES {
-            let _guard = self.syncing.lock();
+            let _guard = self.sync_lock.lock();
             part.sync_data()?;
         }
-        Ok(end.max(before.bytes))
+        Ok(end.max(old_stat.bytes))
     }
 
     /// Completes an upload of `size` bytes and makes it durable. Returns the SHA-256 of the
@@ -210,7 +210,7 @@ impl Blobs {
     /// `InvalidData` if bytes are missing. Also fails if the disk is full or faulty.
     pub fn seal(&self, shard: ShardId, id: BlobId, size: u64) -> io::Result<Vec<u8>> {
         let _claim = self.claim(shard, id)?;
-        let (complete, part) = (self.path(shard, id, ""), self.path(shard, id, ".part"));
+        let (final_path, part) = (self.path(shard, id, ""), self.path(shard, id, ".part"));
         if self.stat(shard, id)?.is_complete {
             return self.digest(shard, id);
         }
@@ -229,10 +229,10 @@ impl Blobs {
         }
         checksums.extend(size.to_le_bytes());
         file.write_all_at(&checksums, size)?;
-        let guard = self.syncing.lock();
+        let guard = self.sync_lock.lock();
         file.sync_all()?;
-        fs::rename(&part, &complete)?;
-        if let Some(directory) = complete.parent() {
+        fs::rename(&part, &final_path)?;
+        if let Some(directory) = final_path.parent() {
             File::open(directory)?.sync_all()?;
         }
         drop(guard);
@@ -283,9 +283,9 @@ impl Blobs {
     /// # Errors
     /// Fails if a directory cannot be read.
     pub fn list(&self) -> io::Result<Vec<BlobEntry>> {
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         let Some(shards) = if_exists(fs::read_dir(&self.directory))? else {
-            return Ok(all);
+            return Ok(entries);
         };
         for directory in shards {
             let directory = directory?;
@@ -300,7 +300,7 @@ impl Blobs {
                 // The file may be deleted concurrently.
                 let modified = if_exists(file.metadata())?.map(|file| file.modified());
                 if let (Some(id), Some(modified)) = (id.and_then(BlobId::parse), modified) {
-                    all.push(BlobEntry {
+                    entries.push(BlobEntry {
                         shard: ShardId(shard),
                         id,
                         age: modified?.elapsed().unwrap_or_default(),
@@ -308,7 +308,7 @@ impl Blobs {
                 }
             }
         }
-        Ok(all)
+        Ok(entries)
     }
 
     /// Deletes a file, including partial and corrupt copies.
@@ -341,7 +341,7 @@ impl Blobs {
 }
 
 /// Returns a complete file's content size, which is stored in its last 8 bytes. Fails with
-/// `InvalidData` if the file's length is inconsistent with it.
+/// `InvalidData` if the file's length does not match that size.
 fn content_bytes(file: &File) -> io::Result<u64> {
     let (mut size, length) = ([0; 8], file.metadata()?.len());
     file.read_exact_at(
@@ -432,7 +432,7 @@ mod tests {
         file.unwrap().write_all_at(b"!", 500).unwrap();
         assert!(blobs.read(SHARD, id, 0).is_err());
         assert!(!blobs.stat(SHARD, id).unwrap().is_complete);
-        // A new copy replaces it.
+        // A new upload replaces the corrupt copy.
         blobs.write(SHARD, id, 0, &content).unwrap();
         blobs.seal(SHARD, id, 1000).unwrap();
         assert_eq!(blobs.read(SHARD, id, 0).unwrap(), content);

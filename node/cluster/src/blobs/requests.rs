@@ -3,15 +3,15 @@
 use std::io;
 use std::sync::Arc;
 
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::peer::media_request::Step;
 use roost_proto::peer::{MediaRequest, MediaResponse};
 use tokio::sync::Semaphore;
 
 use super::{BlobId, Blobs};
 
-/// Maximum number of concurrent file writes. They block on the disk in threads that reads also
-/// need.
+/// Maximum number of concurrent file writes. Writes block on the disk, and they share a thread pool
+/// with reads.
 const CONCURRENT_WRITES_MAX: usize = 64;
 static WRITE_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_WRITES_MAX);
 
@@ -33,7 +33,7 @@ pub async fn handle_request(
         // The thread keeps running if the caller is canceled, so it must hold the permit until it
         // finishes.
         let _permit = permit;
-        perform(&blobs, request)
+        execute_request(&blobs, request)
     };
     match tokio::task::spawn_blocking(work).await? {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(MediaResponse::default()),
@@ -41,7 +41,7 @@ pub async fn handle_request(
     }
 }
 
-fn perform(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResponse> {
+fn execute_request(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResponse> {
     let invalid = |reason| io::Error::new(io::ErrorKind::InvalidInput, reason);
     let id = BlobId::parse(&request.id).ok_or_else(|| invalid("invalid file id"))?;
     let shard = ShardId(request.shard);

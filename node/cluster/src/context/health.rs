@@ -60,7 +60,8 @@ impl Health {
         low != self.disk_low.swap(low, Ordering::Relaxed)
     }
 
-    /// Whether the disk has too little space for user files, which must leave space for messages.
+    /// Whether the disk has too little space for user files. Files must leave some space free for
+    /// messages.
     #[must_use]
     pub fn file_space_low(&self) -> bool {
         self.file_space_low.load(Ordering::Relaxed)

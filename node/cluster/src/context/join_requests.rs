@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_proto::storage::NodeRecord;
 use tokio::time::Instant;
 
@@ -64,11 +64,16 @@ impl JoinRequests {
     /// Waits until a node repeats its request. Returns `false` if the request is no longer pending,
     /// in which case the host may be running with its old disk again.
     pub async fn wait_for_retry(&self, node: NodeId) -> bool {
-        let since = Instant::now();
+        let started_at = Instant::now();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            match self.0.lock().get(&node).filter(|it| it.is_active()) {
-                Some(join) if join.requested_at > since => return true,
+            match self
+                .0
+                .lock()
+                .get(&node)
+                .filter(|request| request.is_active())
+            {
+                Some(join) if join.requested_at > started_at => return true,
                 Some(_) => {}
                 None => return false,
             }
@@ -98,8 +103,8 @@ mod tests {
         NodeId::from_random([seed; 16])
     }
 
-    /// Regression test: a node's old disk had returned, but was written off because of a request
-    /// from an empty node that had stopped a second earlier.
+    /// Regression test: a node's old disk was back online, but was marked as lost because of a join
+    /// request from an empty node that had stopped a second earlier.
     #[tokio::test(start_paused = true)]
     async fn earlier_request_does_not_prove_node_is_running() {
         let requests = JoinRequests::default();

@@ -17,8 +17,8 @@ pub use join_requests::JoinRequests;
 pub use placement::Placement;
 use roost_base::config::Config;
 use roost_base::failure_detector::SYNC_STUCK_TIMEOUT;
+use roost_base::ids::NodeId;
 use roost_base::metrics::Exposition;
-use roost_base::types::NodeId;
 use roost_base::{failpoints, versions};
 use roost_proto::storage::{ClusterState, NodeRecord};
 use roost_state::storage::keys::Key;
@@ -38,9 +38,9 @@ pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 #[must_use]
 pub fn system_wall_clock() -> WallClock {
     Arc::new(|| {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        let ms = since.map_or(0, |since| {
-            u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+        let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
+        let ms = elapsed.map_or(0, |elapsed| {
+            u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
         });
         failpoints::wall_clock_ms(ms)
     })
@@ -104,12 +104,12 @@ impl NodeContext {
 
     /// Calls `apply` with the current settings, and again whenever they change.
     pub fn watch_settings(&self, apply: impl Fn(&Config) + Send + 'static) {
-        let mut reloaded = self.reloaded.subscribe();
+        let mut receiver = self.reloaded.subscribe();
         self.spawn(async move {
             loop {
-                let config = Arc::clone(&reloaded.borrow_and_update());
+                let config = Arc::clone(&receiver.borrow_and_update());
                 apply(&config);
-                if reloaded.changed().await.is_err() {
+                if receiver.changed().await.is_err() {
                     return;
                 }
             }
@@ -126,8 +126,8 @@ impl NodeContext {
     }
 
     /// Adopts a cluster state if it is newer than the current one, and caches it for the next
-    /// start. Returns that state's placement, or `None` if it is invalid or too new for this
-    /// binary. A state that is too new also stops the node.
+    /// start. Returns the placement in `cluster`, or `None` if the state is invalid or too new for
+    /// this binary. A state that is too new also stops the node.
     pub fn update_placement(&self, cluster: &ClusterState) -> Option<Arc<Placement>> {
         // Do not cache this state, because decoding has dropped the fields that this binary does
         // not know.
@@ -138,26 +138,27 @@ impl NodeContext {
             self.store_failed.cancel();
             return None;
         }
-        let received = Placement::from_state(cluster);
-        let received =
-            received.inspect_err(|error| tracing::error!(%error, "invalid cluster placement"));
-        let received = Arc::new(received.ok()?);
-        let replaced = self.placements.send_if_modified(|current| {
-            let is_newer = received.epoch > current.epoch;
+        let placement = Placement::from_state(cluster);
+        let placement =
+            placement.inspect_err(|error| tracing::error!(%error, "invalid cluster placement"));
+        let placement = Arc::new(placement.ok()?);
+        let is_replaced = self.placements.send_if_modified(|current| {
+            let is_newer = placement.epoch > current.epoch;
             if is_newer {
-                *current = Arc::clone(&received);
+                *current = Arc::clone(&placement);
             }
             is_newer
         });
-        if replaced {
+        if is_replaced {
             let mut batch = Batch::default();
             batch.put_row(&Key::ClusterCache, cluster);
-            // This is only a cache: without it, the node queries the state again.
+            // A failed write is harmless: without the cache, the node queries the cluster state
+            // again.
             if let Err(error) = self.store.write(batch) {
                 tracing::warn!(%error, "failed to cache the cluster placement");
             }
         }
-        Some(received)
+        Some(placement)
     }
 
     /// Checks that the process is making progress.
@@ -183,11 +184,11 @@ impl NodeContext {
     /// Returns warnings for the operator, each prefixed with the node's name.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let unencrypted = self.config.plaintext_listener();
-        let unencrypted = unencrypted.map(|address| {
+        let plaintext_warning = self.config.plaintext_listener();
+        let plaintext_warning = plaintext_warning.map(|address| {
             format!("listen.client is {address}, without encryption (tls.certificate)")
         });
-        let warnings = unencrypted.into_iter().chain(self.health.warnings());
+        let warnings = plaintext_warning.into_iter().chain(self.health.warnings());
         warnings
             .map(|warning| format!("{}: {warning}", self.config.name))
             .collect()

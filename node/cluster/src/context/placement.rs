@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::auth::{AdminToken, ClusterSecret};
-use roost_base::types::{InvalidId, NodeId, ReplicaId, ShardId};
+use roost_base::ids::{InvalidId, NodeId, ReplicaId, ShardId};
 use roost_proto::storage::{ClusterState, Move, NodeRecord, NodeState, Recovery};
 use roost_proto::v1::RestoreInfo;
 
@@ -32,8 +32,8 @@ pub struct Placement {
     pub recoveries: Vec<Recovery>,
     /// The feature level whose formats the cluster uses.
     pub active_level: u32,
-    /// Time since which all nodes support a higher feature level, in meta shard time; 0 if any node
-    /// does not.
+    /// Meta shard time since which all nodes have supported a higher feature level; 0 if any node
+    /// does not support one.
     pub upgraded_ms: u64,
     /// Time of the latest complete backup, in milliseconds since the Unix epoch; 0 if there is
     /// none.
@@ -42,10 +42,10 @@ pub struct Placement {
     pub restores: Vec<RestoreInfo>,
     replicas: BTreeMap<ShardId, Vec<(ReplicaId, NodeId)>>,
     /// Shards whose replicas may have moved since this state was written.
-    outdated: BTreeSet<ShardId>,
+    outdated_shards: BTreeSet<ShardId>,
     nodes: BTreeMap<NodeId, NodeRecord>,
     node_states: BTreeMap<NodeId, NodeState>,
-    retired: BTreeSet<NodeId>,
+    retired_nodes: BTreeSet<NodeId>,
     moves: Vec<Move>,
 }
 
@@ -89,10 +89,10 @@ impl Placement {
             backup_ms: state.backup_ms,
             restores: state.restores.clone(),
             replicas,
-            outdated: outdated.map(|shard| ShardId(shard.shard)).collect(),
+            outdated_shards: outdated.map(|shard| ShardId(shard.shard)).collect(),
             nodes,
             node_states,
-            retired: retired.collect::<Result<_, InvalidId>>()?,
+            retired_nodes: retired.collect::<Result<_, InvalidId>>()?,
             moves: state.moves.clone(),
         })
     }
@@ -111,8 +111,8 @@ impl Placement {
 
     /// Returns the highest supported feature level of each node that is not lost.
     pub fn feature_levels(&self) -> impl Iterator<Item = u32> + '_ {
-        let live = self.nodes.iter().filter(|(id, _)| !self.has_left(**id));
-        live.map(|(_, node)| node.feature_level)
+        let live_nodes = self.nodes.iter().filter(|(id, _)| !self.has_left(**id));
+        live_nodes.map(|(_, node)| node.feature_level)
     }
 
     /// Returns a node's state, or `None` if it is not in the cluster.
@@ -125,7 +125,7 @@ impl Placement {
     /// never readmitted.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
-        self.retired.contains(&node) || self.node_state(node) == Some(NodeState::Lost)
+        self.retired_nodes.contains(&node) || self.node_state(node) == Some(NodeState::Lost)
     }
 
     /// Returns the moves in progress, at most one per shard.
@@ -151,23 +151,24 @@ impl Placement {
     }
 
     /// Whether the shard's leader must report the shard's replicas to the meta shard, either
-    /// because the meta shard was recovered or because this replica succeeds one that the cluster
-    /// has assigned.
+    /// because the meta shard was recovered or because this replica is the successor of an assigned
+    /// replica.
     #[must_use]
     pub fn must_report_replicas(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        self.outdated.contains(&shard)
+        self.outdated_shards.contains(&shard)
             || self
                 .assigned_replicas(shard)
                 .any(|id| replica.is_successor_of(id))
     }
 
-    /// Returns the replicas on which the shard is placed, plus the target of its move.
+    /// Returns the shard's replicas according to the placement, plus the target of its move, if
+    /// any.
     fn assigned_replicas(&self, shard: ShardId) -> impl Iterator<Item = ReplicaId> {
         let target = self
             .move_of(shard)
             .map(|pending_move| ReplicaId(pending_move.to));
-        let placed = self.replicas(shard).iter().map(|(id, _)| *id);
-        placed.chain(target)
+        let placed_replicas = self.replicas(shard).iter().map(|(id, _)| *id);
+        placed_replicas.chain(target)
     }
 
     /// Whether a replica is the target of a move to another node. Until the move completes, the
@@ -175,8 +176,8 @@ impl Placement {
     #[must_use]
     pub fn is_arriving(&self, shard: ShardId, replica: ReplicaId) -> bool {
         self.move_of(shard).is_some_and(|pending_move| {
-            let mut placed = self.replicas(shard).iter();
-            let on_same_node = placed.any(|(id, node)| {
+            let mut placed_replicas = self.replicas(shard).iter();
+            let on_same_node = placed_replicas.any(|(id, node)| {
                 id.0 == pending_move.from && node.to_string() == pending_move.node
             });
             pending_move.to == replica.0 && !on_same_node

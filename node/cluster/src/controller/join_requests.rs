@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use roost_base::types::{NodeId, ShardId};
+use roost_base::ids::{NodeId, ShardId};
 use roost_proto::storage::{JoinNode, NodeRecord, NodeState, SetNodeState, command, outcome};
 use roost_proto::v1;
 
@@ -51,17 +51,18 @@ impl Controller {
     fn find_predecessor(&self, record: &NodeRecord) -> Option<(NodeId, String)> {
         let placement = self.router.placement();
         let mut nodes = placement.nodes().iter();
-        let (id, existing) = nodes.find(|(id, existing)| {
+        let (id, candidate) = nodes.find(|(id, candidate)| {
             let is_present = placement.node_state(**id) != Some(NodeState::Lost);
             let is_same =
-                (&existing.name, &existing.peer_address) == (&record.name, &record.peer_address);
-            is_present && is_same && existing.id != record.id
+                (&candidate.name, &candidate.peer_address) == (&record.name, &record.peer_address);
+            is_present && is_same && candidate.id != record.id
         })?;
-        Some((*id, existing.name.clone()))
+        Some((*id, candidate.name.clone()))
     }
 
     /// Marks a node's disk as lost, provided that the node has been silent for long enough and no
-    /// shard needs the disk. The disk may be intact and merely unmounted.
+    /// shard needs the disk. These checks matter because the disk may be intact and merely
+    /// unmounted.
     async fn mark_lost(
         &self,
         predecessor: NodeId,
@@ -106,12 +107,13 @@ impl Controller {
                 "{conflict}, and the node with that disk may have restarted"
             ));
         }
-        let lost = SetNodeState {
+        let set_lost = SetNodeState {
             node: predecessor.to_string(),
             state: NodeState::Lost.into(),
             accepts_loss: false,
         };
-        let result = propose_change(&self.router, command::Command::SetNodeState(lost), TICK).await;
+        let result =
+            propose_change(&self.router, command::Command::SetNodeState(set_lost), TICK).await;
         result.map_err(|error| error.message)?;
         tracing::warn!(node = %predecessor, name, "marked an unresponsive node's disk as lost; a new disk replaces it");
         Ok(())

@@ -1,11 +1,11 @@
-//! Determines what the cluster would lose along with a node's disk. It loses nothing if, for each
+//! Determines what the cluster would lose if a node's disk were lost. It loses nothing if, for each
 //! of the node's shards, the other replicas form a responsive majority that has every message.
 
 use std::fmt;
 use std::time::Duration;
 
 use futures::future::join_all;
-use roost_base::types::{NodeId, ShardId};
+use roost_base::ids::{NodeId, ShardId};
 use roost_proto::peer::{Majority, ReadMajority, shard_request, shard_response};
 use roost_proto::storage::NodeState;
 use roost_state::placement;
@@ -20,7 +20,7 @@ pub enum Loss {
     Nothing,
     /// Nothing would be lost, but another node can still reach the node.
     StillReachable,
-    /// Too few of the other replicas are responding to determine what they have.
+    /// Too few of the other replicas are responding to determine which messages they have.
     Unknown,
     /// The shard would lose its majority, because other disks are also lost or the node has the
     /// only voter.
@@ -54,9 +54,9 @@ pub async fn analyze_loss(
 ) -> Vec<(ShardId, Loss)> {
     let placement = router.placement();
     let shards = placement.all_shards().filter(|shard| {
-        let mut assigned = placement.replicas(*shard).iter();
+        let mut replicas = placement.replicas(*shard).iter();
         let replica_move = placement.move_of(*shard);
-        assigned.any(|(_, host)| *host == node)
+        replicas.any(|(_, host)| *host == node)
             || replica_move.is_some_and(|to| to.node == node.to_string())
     });
     let losses = shards.map(async |shard| {
@@ -66,7 +66,8 @@ pub async fn analyze_loss(
     join_all(losses).await
 }
 
-/// Queries the shard's leader. Returns `None` if it does not respond.
+/// Queries the shard's leader for whether a majority remains without `node`. Returns `None` if the
+/// leader does not respond.
 async fn query_majority_without(
     router: &Router,
     shard: ShardId,

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roost_base::failure_detector::{CLOCK_OFFSET_MAX_MS, HealthTracker};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{ClockRequest, Request, request, response};
 use roost_proto::storage::{
     Bootstrap, ClusterState, Outcome, Plan, RaiseLevel, UpdateNode, command, outcome,
@@ -47,10 +47,11 @@ const PREFERRED_TRANSFERS_MAX: usize = 4;
 pub struct Controller {
     context: Arc<NodeContext>,
     router: Arc<Router>,
-    /// The plan that this cluster was created with. The meta shard's leader records it there.
+    /// The plan that this cluster was created with. The meta shard's leader records it in the meta
+    /// shard.
     plan: Plan,
-    /// Tracks which nodes may get their leaderships back.
-    recovery: HealthTracker,
+    /// Tracks which nodes have been healthy for long enough to lead shards again.
+    health_tracker: HealthTracker,
     /// Time of each shard's last failed leader transfer.
     failed_transfers: BTreeMap<ShardId, Instant>,
     uptime: Uptime,
@@ -64,7 +65,7 @@ impl Controller {
             context: Arc::clone(&router.context),
             router,
             plan,
-            recovery: HealthTracker::default(),
+            health_tracker: HealthTracker::default(),
             failed_transfers: BTreeMap::new(),
             uptime: Uptime::default(),
         }
@@ -145,34 +146,35 @@ impl Controller {
 
     /// Whether this node's disk is far slower than those of the other nodes.
     fn is_disk_slow(&self) -> bool {
-        let sync = self.context.syncer.stats().median_latency;
-        self.router.replicas.peer_health.is_disk_slow(sync)
+        let sync_latency = self.context.syncer.stats().median_latency;
+        self.router.replicas.peer_health.is_disk_slow(sync_latency)
     }
 
     /// Records which nodes are currently eligible to lead.
     fn record_leader_eligibility(&mut self) {
-        let vitals = &self.router.replicas.peer_health;
-        // Half the offset at which a node sheds its leaderships. Without this hysteresis, a node
-        // near the limit would get them back immediately.
+        let peer_health = &self.router.replicas.peer_health;
+        // Half the clock offset at which a node gives up leadership. Without this hysteresis, a
+        // node near the limit would regain leadership immediately.
         let offset_max_ms = CLOCK_OFFSET_MAX_MS / 2;
         for node in self.router.placement().nodes().keys() {
             let is_eligible =
-                vitals.is_clock_in_sync(*node, offset_max_ms) && vitals.can_lead(*node);
-            self.recovery.record(*node, is_eligible, Instant::now());
+                peer_health.is_clock_in_sync(*node, offset_max_ms) && peer_health.can_lead(*node);
+            self.health_tracker
+                .record(*node, is_eligible, Instant::now());
         }
     }
 
-    /// Reads the clock and health of every other node. Returns whether all nodes that are not lost
-    /// responded and are not shutting down.
+    /// Reads the clock and health of every other node. Returns true if every node, except for lost
+    /// nodes, responded and is not shutting down.
     async fn probe_peers(&self) -> bool {
         let placement = self.router.placement();
-        let others: Vec<NodeId> = placement
+        let peer_ids: Vec<NodeId> = placement
             .nodes()
             .keys()
             .copied()
             .filter(|node| *node != self.context.node_id)
             .collect();
-        let readings = others.iter().map(|node| async {
+        let readings = peer_ids.iter().map(|node| async {
             let sent_at = Instant::now();
             self.router.replicas.peer_health.record_probe(*node);
             let request = Request {
@@ -198,8 +200,8 @@ impl Controller {
                 disk_slow: clock.disk_slow,
                 sessions: clock.sessions,
             };
-            let vitals = &self.router.replicas.peer_health;
-            vitals.record(*node, reading, (self.context.wall_clock)());
+            let peer_health = &self.router.replicas.peer_health;
+            peer_health.record(*node, reading, (self.context.wall_clock)());
             self.context
                 .sync_counts
                 .record(*node, clock.sync_count.unwrap_or_default());
@@ -211,7 +213,7 @@ impl Controller {
                 .handle()
                 .set(offset_ms as f64 / 1_000.0);
         }
-        others.iter().zip(readings).all(|(node, reading)| {
+        peer_ids.iter().zip(readings).all(|(node, reading)| {
             placement.has_left(*node) || reading.is_some_and(|reading| !reading.leaving)
         })
     }
@@ -221,8 +223,8 @@ impl Controller {
     }
 
     fn clock_offset_ms(&self, nodes: &BTreeSet<NodeId>) -> Option<i64> {
-        let vitals = &self.router.replicas.peer_health;
-        vitals.clock_offset_ms(nodes, (self.context.wall_clock)(), CLOCK_OFFSET_MAX_MS)
+        let peer_health = &self.router.replicas.peer_health;
+        peer_health.clock_offset_ms(nodes, (self.context.wall_clock)(), CLOCK_OFFSET_MAX_MS)
     }
 
     /// Whether this node's clock is far from the time that most of `nodes` agree on.
@@ -231,9 +233,9 @@ impl Controller {
             .is_some_and(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS)
     }
 
-    /// Whether this node must shed a shard's leadership immediately, because it is rejecting the
-    /// shard's messages or is slow. Only the clocks of the shard's own nodes count, because shard
-    /// time follows them.
+    /// Whether this node must give up leadership of a shard immediately, because it is rejecting
+    /// the shard's messages or is slow. Only the clocks of the shard's own nodes count, because
+    /// shard time is derived from them.
     fn should_shed(&self, replica: &Replica) -> bool {
         self.context.health.disk_low()
             || self.is_disk_slow()
@@ -248,13 +250,13 @@ impl Controller {
             return;
         };
         let view = meta.view();
-        let recorded =
-            value::get::<ClusterState>(view.store().as_ref(), &Key::Cluster(view.home()));
-        if let Ok(None) = recorded {
+        let cluster_state =
+            value::get::<ClusterState>(view.store().as_ref(), &Key::Cluster(view.prefix()));
+        if let Ok(None) = cluster_state {
             let bootstrap = command::Command::Bootstrap(Bootstrap {
                 plan: Some(self.plan.clone()),
             });
-            // Errors are ignored: the next round retries, here or on the next leader.
+            // Errors are ignored: the next round retries, on this node or on the next leader.
             let _ = meta.propose(bootstrap).await;
         }
     }
@@ -293,24 +295,25 @@ impl Controller {
     fn has_missing_replicas(&self) -> bool {
         let placement = self.router.placement();
         let is_open = |shard, id| {
-            let open = self.router.replicas.get(shard);
-            open.is_some_and(|replica| replica.id() == id)
+            let local_replica = self.router.replicas.get(shard);
+            local_replica.is_some_and(|replica| replica.id() == id)
         };
         placement.all_shards().any(|shard| {
-            let mut assigned = placement.replicas(shard).iter();
-            assigned.any(|(id, node)| *node == self.context.node_id && !is_open(shard, *id))
+            let mut assigned_replicas = placement.replicas(shard).iter();
+            assigned_replicas
+                .any(|(id, node)| *node == self.context.node_id && !is_open(shard, *id))
         })
     }
 
     /// Whether a shard has a voter on a node that is missing from the local placement. This node
-    /// would reject links from it.
+    /// would reject links from that node.
     fn has_unknown_voters(&self) -> bool {
         let placement = self.router.placement();
         let replicas = self.router.replicas.all();
         replicas.iter().any(|replica| {
-            let lead = replica.group().leader_info();
-            let lead = lead.borrow();
-            let mut voters = lead.voters.iter();
+            let leader_info = replica.group().leader_info();
+            let leader_info = leader_info.borrow();
+            let mut voters = leader_info.voters.iter();
             voters.any(|node| !placement.nodes().contains_key(node))
         })
     }
@@ -329,7 +332,8 @@ impl Controller {
                 continue;
             }
             let (shard, should_shed) = (replica.shard(), self.should_shed(&replica));
-            // A leader that rejects messages has no proposals for a retry to stall.
+            // The retry delay does not apply to a leader that rejects messages, because it has no
+            // proposals that a transfer could stall.
             if !should_shed
                 && (preferred_transfers == PREFERRED_TRANSFERS_MAX
                     || self.failed_transfers.contains_key(&shard))
@@ -352,7 +356,7 @@ impl Controller {
 
     fn transfer_target(&self, replica: &Replica, should_shed: bool) -> Option<(ReplicaId, NodeId)> {
         let placement = self.router.placement();
-        let leaving = placement
+        let departing_replica = placement
             .move_of(replica.shard())
             .map(|replica_move| replica_move.from);
         // A leader that rejects messages does not wait for the target to have been healthy for a
@@ -361,13 +365,13 @@ impl Controller {
             if should_shed {
                 self.router.replicas.peer_health.can_lead(node)
             } else {
-                self.recovery.has_recovered(node, Instant::now())
+                self.health_tracker.has_recovered(node, Instant::now())
             }
         };
         let is_eligible = |(id, node): &&(ReplicaId, NodeId)| {
-            let stays = leaving != Some(id.0);
+            let is_staying = departing_replica != Some(id.0);
             *node != self.context.node_id
-                && stays
+                && is_staying
                 && is_healthy(*node)
                 && replica.can_transfer_to(*id)
         };
@@ -375,7 +379,7 @@ impl Controller {
         if should_shed {
             replicas.iter().find(is_eligible).copied()
         } else {
-            // Never transfer to an ineligible preferred node: it would shed the leadership again
+            // Never transfer to an ineligible preferred node: it would give up leadership again
             // immediately.
             replicas
                 .first()
@@ -386,16 +390,16 @@ impl Controller {
     }
 }
 
-/// Transfers all of this node's leaderships to other nodes before shutdown.
+/// Transfers leadership of every shard that this node leads to other nodes. Called before shutdown.
 pub async fn transfer_all_leaders(router: &Router) {
-    let (me, peers) = (router.context.node_id, &*router.peers);
+    let (local_node, peers) = (router.context.node_id, &*router.peers);
     let placement = router.placement();
     let transfers = router.replicas.all().into_iter().map(|replica| {
         let placement = Arc::clone(&placement);
         async move {
             let candidates = placement.replicas(replica.shard()).to_vec();
             for (id, node) in candidates {
-                if node != me
+                if node != local_node
                     && replica.is_serving()
                     && replica.transfer_leadership(peers, node, id).await.is_ok()
                 {

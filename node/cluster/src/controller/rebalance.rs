@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use roost_base::failure_detector::{NODE_DOWN_TIMEOUT, REPORT_AGE_MAX};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{ClockRequest, Request, request, response};
 use roost_proto::storage::{self, CancelMove, PreferLeader, RetireNode, StartMove, command};
 use roost_state::placement::planner;
@@ -21,7 +21,7 @@ use crate::context::Placement;
 use crate::peer::Lane;
 use crate::router::Router;
 
-/// Maximum number of concurrent moves to a node, and likewise from it. Each move copies a shard.
+/// Maximum number of concurrent moves to a node, and also from a node. Each move copies a shard.
 const MOVES_PER_NODE: usize = 2;
 /// Maximum number of preferred leader changes per round. Each causes a leader transfer.
 const LEADER_CHANGES_MAX: usize = 4;
@@ -30,24 +30,24 @@ const LEADER_CHANGES_MAX: usize = 4;
 pub struct ClusterView {
     nodes: Vec<Node>,
     shards: Vec<Shard>,
-    in_progress: Vec<Move>,
-    copies: usize,
+    active_moves: Vec<Move>,
+    replication_factor: usize,
 }
 
 impl ClusterView {
     /// Builds the view from this node's placement and the health of its peers.
     #[must_use]
     pub fn new(router: &Router) -> Self {
-        let (context, vitals) = (&router.context, &router.replicas.peer_health);
+        let (context, peer_health) = (&router.context, &router.replicas.peer_health);
         let mut view = Self::from_placement(&router.placement(), |node| {
             if node == context.node_id {
                 !context.health.disk_low() && !context.health.is_stopping()
             } else {
-                vitals.can_lead(node)
+                peer_health.can_lead(node)
             }
         });
         for node in &mut view.nodes {
-            node.liveness = match vitals.silence(node.id) {
+            node.liveness = match peer_health.silence(node.id) {
                 silence if silence >= NODE_DOWN_TIMEOUT => Liveness::Down,
                 silence if silence >= REPORT_AGE_MAX => Liveness::Suspect,
                 _ => Liveness::Alive,
@@ -74,12 +74,12 @@ impl ClusterView {
         Self {
             nodes: nodes.collect(),
             shards: shards.collect(),
-            in_progress: placement
+            active_moves: placement
                 .moves()
                 .iter()
                 .filter_map(to_planned_move)
                 .collect(),
-            copies: placement.replication_factor as usize,
+            replication_factor: placement.replication_factor as usize,
         }
     }
 
@@ -89,8 +89,8 @@ impl ClusterView {
         PlannerInput {
             nodes: &self.nodes,
             shards: &self.shards,
-            active_moves: &self.in_progress,
-            replication_factor: self.copies,
+            active_moves: &self.active_moves,
+            replication_factor: self.replication_factor,
             moves_per_node: MOVES_PER_NODE,
         }
     }
@@ -134,16 +134,16 @@ impl Controller {
     async fn execute_plan(&self, placement: &Placement) -> Result<(), String> {
         let view = ClusterView::new(&self.router);
         let input = view.planner_input();
-        let infeasible: BTreeSet<ShardId> = planner::next_cancellations(&input)
+        let infeasible_shards: BTreeSet<ShardId> = planner::next_cancellations(&input)
             .into_iter()
-            .map(|planned| planned.shard)
+            .map(|planned_move| planned_move.shard)
             .collect();
-        let in_progress = placement
+        let active_moves = placement
             .moves()
             .iter()
             .filter(|replica_move| !replica_move.cancelled);
-        for replica_move in
-            in_progress.filter(|replica_move| infeasible.contains(&ShardId(replica_move.shard)))
+        for replica_move in active_moves
+            .filter(|replica_move| infeasible_shards.contains(&ShardId(replica_move.shard)))
         {
             let cancel = CancelMove {
                 shard: replica_move.shard,
@@ -153,14 +153,14 @@ impl Controller {
                 .await?;
             tracing::info!(shard = %ShardId(replica_move.shard), node = replica_move.node, "canceled a replica move that cannot complete");
         }
-        let next = if placement.moves_paused {
+        let next_moves = if placement.moves_paused {
             Vec::new()
         } else {
             planner::next_moves(&input)
         };
-        for (planned, reason) in next {
-            if let Some(start) = start_command(placement, &planned, reason) {
-                let (shard, node) = (planned.shard, planned.to);
+        for (planned_move, reason) in next_moves {
+            if let Some(start) = start_command(placement, &planned_move, reason) {
+                let (shard, node) = (planned_move.shard, planned_move.to);
                 self.submit_change(command::Command::StartMove(start))
                     .await?;
                 tracing::info!(%shard, %node, ?reason, "replica move started");
@@ -195,12 +195,12 @@ impl Controller {
     }
 }
 
-/// Timeout for querying a node about whether it can leave.
+/// Timeout for querying whether a leaving node still has files.
 const FILES_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether a node without replicas also has no user files that other nodes may still lack. Only the
-/// node itself knows, so it stays in the cluster until it responds. The exception is a lost disk,
-/// which never will.
+/// Whether a node without replicas also has no user files, which may not have been copied to other
+/// nodes yet. Only the node itself knows this, so it stays in the cluster until it responds. The
+/// exception is a lost node, which will never respond.
 async fn has_no_files(router: &Router, placement: &Placement, node: NodeId) -> bool {
     if planner_node_state(placement, node) == AdminState::Lost {
         return true;
@@ -220,8 +220,12 @@ async fn has_no_files(router: &Router, placement: &Placement, node: NodeId) -> b
 }
 
 /// Builds the command that starts a move. Returns `None` while the target's store is unknown.
-pub fn start_command(placement: &Placement, planned: &Move, reason: Reason) -> Option<StartMove> {
-    let target = placement.nodes().get(&planned.to)?;
+pub fn start_command(
+    placement: &Placement,
+    planned_move: &Move,
+    reason: Reason,
+) -> Option<StartMove> {
+    let target = placement.nodes().get(&planned_move.to)?;
     let reason = match reason {
         Reason::Lost => "its node is lost",
         Reason::UnderReplicated => "the shard has too few copies",
@@ -230,8 +234,8 @@ pub fn start_command(placement: &Placement, planned: &Move, reason: Reason) -> O
         Reason::Balance => "its node has more replicas than others",
     };
     Some(StartMove {
-        shard: planned.shard.0,
-        from: planned.from.map_or(0, |from| from.0),
+        shard: planned_move.shard.0,
+        from: planned_move.from.map_or(0, |from| from.0),
         node: target.id.clone(),
         reason: reason.to_owned(),
         store: target.sync_count?.store,

@@ -1,7 +1,8 @@
 //! Stops reading from a client that is not reading its responses.
 //!
 //! A WebSocket library queues a pong for every ping, with no limit and without involving the
-//! application. Backpressure on the connection itself limits that queue and any like it.
+//! application. Applying backpressure to the connection itself bounds that queue and any similar
+//! ones.
 
 use std::io;
 use std::pin::Pin;
@@ -34,16 +35,16 @@ impl<S> Backpressure<S> {
         }
     }
 
-    fn record_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        self.is_blocked = written.is_pending();
-        if let Poll::Ready(result) = &written {
+    fn record_write(&mut self, write_result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.is_blocked = write_result.is_pending();
+        if let Poll::Ready(result) = &write_result {
             let bytes = result.as_ref().map_or(0, |bytes| *bytes);
             self.read_ahead = self.read_ahead.saturating_sub(bytes);
             if let Some(read_waker) = self.read_waker.take() {
                 read_waker.wake();
             }
         }
-        written
+        write_result
     }
 }
 
@@ -57,10 +58,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Backpressure<S> {
             self.read_waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let before = buffer.filled().len();
+        let old_len = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
         if self.is_blocked {
-            self.read_ahead += buffer.filled().len() - before;
+            self.read_ahead += buffer.filled().len() - old_len;
         }
         Poll::Ready(Ok(()))
     }
@@ -72,8 +73,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Backpressure<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.record_write(written)
+        let write_result = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.record_write(write_result)
     }
 
     fn poll_write_vectored(
@@ -81,8 +82,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Backpressure<S> {
         cx: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, buffers);
-        self.record_write(written)
+        let write_result = Pin::new(&mut self.stream).poll_write_vectored(cx, buffers);
+        self.record_write(write_result)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -23,7 +23,7 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use super::{ConnectionPermit, Listener, request_service};
-use crate::tls::cluster;
+use crate::tls::peer_mtls;
 
 /// The first byte of every TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE_RECORD: u8 = 22;
@@ -75,13 +75,13 @@ impl Http2Server {
         };
         // The handshake runs in the connection's task, so it delays no other connection and is
         // subject to the first request timeout. Its memory is freed when it completes.
-        let serving = async move {
+        let serve_future = async move {
             let handler = Box::pin(self.handshake(tls, stream, permit)).await;
             if let Some(handler) = handler {
                 handler.await;
             }
         };
-        serving.right_future()
+        serve_future.right_future()
     }
 
     /// Performs the TLS handshake and, on success, returns the future that serves the requests.
@@ -91,11 +91,11 @@ impl Http2Server {
         stream: TcpStream,
         permit: Arc<ConnectionPermit>,
     ) -> Option<impl Future<Output = ()> + Send + 'static> {
-        let accepting = self.accept_tls(&tls, stream);
-        match self.stopping.run_until_cancelled(accepting).await? {
+        let accept_future = self.accept_tls(&tls, stream);
+        match self.stopping.run_until_cancelled(accept_future).await? {
             Ok(stream) => {
                 let stream = stream?;
-                let node = cluster::peer_id(stream.get_ref().1);
+                let node = peer_mtls::peer_id(stream.get_ref().1);
                 Some(Arc::clone(&self).serve_requests(stream, permit, node))
             }
             Err(error) => {
@@ -128,8 +128,8 @@ impl Http2Server {
             let status = Status::failed_precondition(reason);
             Ok::<_, Infallible>(status.into_http::<tonic::body::Body>())
         });
-        let serving = self.builder.serve_connection(TokioIo::new(stream), reject);
-        if let Err(error) = serving.await {
+        let serve_future = self.builder.serve_connection(TokioIo::new(stream), reject);
+        if let Err(error) = serve_future.await {
             tracing::debug!(%error, "plaintext connection failed");
         }
     }
@@ -145,19 +145,22 @@ impl Http2Server {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let requests = request_service(self.routes.clone(), permit, node);
-        let serving = self
+        let serve_future = self
             .builder
             .serve_connection(TokioIo::new(stream), requests);
         // Boxed, because the task would otherwise reserve memory for the future twice: as an
         // argument and while it runs.
-        let mut serving = Box::pin(serving);
+        let mut serve_future = Box::pin(serve_future);
         async move {
-            let result = self.stopping.run_until_cancelled(serving.as_mut()).await;
+            let result = self
+                .stopping
+                .run_until_cancelled(serve_future.as_mut())
+                .await;
             let result = match result {
                 Some(result) => result,
                 None => {
-                    serving.as_mut().graceful_shutdown();
-                    serving.await
+                    serve_future.as_mut().graceful_shutdown();
+                    serve_future.await
                 }
             };
             if let Err(error) = result {

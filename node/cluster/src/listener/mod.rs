@@ -5,22 +5,23 @@
 //! the store needs. A connection that makes no valid request within
 //! [`ListenerLimits::first_request_timeout`] is closed, regardless of the bytes it has sent.
 //!
-//! At the limit, a new connection evicts one that has no [`PinGuard`] ([`unauthenticated`] picks
-//! the victim); if there is none, the new connection is closed. Sessions and file transfers pin
-//! their connections, and each user gets a fair share of those, so no user can monopolize a port.
-//! [`requests`] limits the memory used by a connection's requests.
+//! At the limit, a new connection evicts a connection that has no [`PinGuard`] ([`connection_tracker`]
+//! picks the victim); if every connection is pinned, the new connection is closed. Sessions and
+//! file transfers pin their connections, and each user gets only a fair share of sessions and
+//! transfers, so no user can monopolize a port. [`request_limits`] limits the memory used by a
+//! connection's requests.
 //!
-//! This module is the only source of client addresses. Behind a trusted proxy ([`proxy`]),
+//! This module is the only source of client addresses. Behind a trusted proxy ([`proxy_headers`]),
 //! [`Connection::address`] and these limits use the address that the proxy reports.
 
 mod backpressure;
+mod connection_tracker;
 pub mod http2;
-mod proxy;
-mod requests;
+mod proxy_headers;
+mod request_limits;
 mod socket;
 #[cfg(test)]
 mod tests;
-mod unauthenticated;
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -30,18 +31,19 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 pub use backpressure::Backpressure;
+use connection_tracker::{ConnectionTracker, NETWORK_BITS};
 use hyper::HeaderMap;
 use hyper::http::Extensions;
 use parking_lot::Mutex;
-pub use proxy::Proxies;
-use requests::OpenRequest;
-pub use requests::{
+pub use proxy_headers::Proxies;
+use request_limits::OpenRequest;
+pub use request_limits::{
     REQUESTS_MAX, UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_REQUESTS_MAX, request_service,
 };
 use roost_base::config::Forwarding;
+use roost_base::ids::NodeId;
+use roost_base::logging::Throttle;
 use roost_base::metrics;
-use roost_base::telemetry::Throttle;
-use roost_base::types::NodeId;
 pub use socket::{listen, local_connect_address};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
@@ -49,10 +51,10 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use unauthenticated::{ConnectionTracker, NETWORK_BITS};
 
 /// Interval between keepalives on an idle client connection, for every protocol. By default, nginx
-/// and most cloud load balancers close one after 60 s, and Debian's HAProxy after 50 s.
+/// and most cloud load balancers close an idle connection after 60 s, and Debian's HAProxy after 50
+/// s.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Interval between scans for unpinned connections that have been idle for too long.
@@ -77,8 +79,8 @@ pub struct Listener {
     admission: Arc<Admission>,
 }
 
-/// Permit for one of a port's limited connections. Only the task that serves the connection holds
-/// it, so it becomes available as soon as the connection closes.
+/// Permit for one open connection on a port. Only the task that serves the connection holds it, so
+/// it is released as soon as the connection closes.
 #[derive(Debug)]
 pub struct ConnectionPermit {
     id: u64,
@@ -93,9 +95,9 @@ pub struct ConnectionPermit {
 enum Clients {
     /// A single client, connected directly or through a TCP proxy.
     One(Arc<ClientState>),
-    /// The clients of an HTTP proxy that have open requests, keyed by network. Each is limited as
-    /// if it had its own connection, so it neither inherits another client's login nor consumes
-    /// their quota.
+    /// The clients of an HTTP proxy that have open requests, keyed by network. Each client is
+    /// limited as if it had its own connection, so it neither inherits another client's login nor
+    /// consumes another client's quota.
     Forwarded(Proxies, Mutex<BTreeMap<IpAddr, Weak<ClientState>>>),
 }
 
@@ -108,7 +110,7 @@ struct ClientState {
     requests: AtomicU32,
     /// Number of sessions that have no slot yet.
     session_starts: AtomicU32,
-    /// Bytes that these requests hold in memory.
+    /// Bytes of memory held by the client's open requests.
     bytes: AtomicUsize,
     /// Response bytes queued in the connection's buffers.
     unsent_bytes: AtomicUsize,
@@ -145,7 +147,7 @@ impl ConnectionPermit {
     /// header.
     async fn read_proxy_header(&mut self, stream: &mut TcpStream) -> bool {
         static MISSING_HEADER_LOG: Throttle = Throttle::new();
-        match proxy::read_header(stream).await {
+        match proxy_headers::read_header(stream).await {
             Ok(client) => {
                 self.address = client.unwrap_or(self.address);
                 self.attribute_to(self.address);
@@ -215,8 +217,8 @@ struct Connections {
 
 impl Listener {
     /// Binds `address` with the largest backlog that the system allows. After a network failure,
-    /// all clients reconnect at the same moment. The kernel drops the SYN of any that overflow the
-    /// backlog, and they retransmit it only after a second.
+    /// all clients reconnect at the same moment. If the backlog overflows, the kernel drops SYNs,
+    /// and those clients retransmit only after a second.
     ///
     /// # Errors
     /// Fails if the port is in use or permission is denied.
@@ -285,15 +287,15 @@ impl Listener {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let accepted = tokio::select! {
+            let result = tokio::select! {
                 () = stopped.cancelled() => return,
                 _ = tick.tick() => {
                     self.admission.close_idle();
                     continue;
                 }
-                accepted = self.socket.accept() => accepted,
+                result = self.socket.accept() => result,
             };
-            match accepted {
+            match result {
                 Ok((stream, address)) => {
                     if let Some(permit) = self.admission.admit(address.ip()).await
                         && stream.set_nodelay(true).is_ok()
@@ -339,9 +341,9 @@ impl Listener {
                 // Read the header inside the task, so that a slow header delays no other connection
                 // and counts toward the first request timeout.
                 tasks.spawn(async move {
-                    let reading =
+                    let read_future =
                         stopped.run_until_cancelled(permit.read_proxy_header(&mut stream));
-                    if Box::pin(reading).await == Some(true) {
+                    if Box::pin(read_future).await == Some(true) {
                         serve(stream, Arc::new(permit)).await;
                     }
                 })
@@ -389,7 +391,7 @@ impl Admission {
             // Registered before the check, so that a close between the check and the wait is not
             // missed.
             let closed = self.closed.notified();
-            let evicted = {
+            let evicted_task = {
                 let mut connections = self.connections.lock();
                 if connections.open < self.limits.connections_max {
                     return true;
@@ -399,7 +401,7 @@ impl Admission {
                     .eviction_candidate()
                     .and_then(|id| tracker.remove(id))
             };
-            match evicted {
+            match evicted_task {
                 Some(task) => task.abort(),
                 None => return false,
             }
@@ -410,14 +412,14 @@ impl Admission {
 
     /// Closes connections that missed the first request timeout or have been idle for too long.
     fn close_idle(&self) {
-        let idle: Vec<AbortHandle> = {
+        let idle_tasks: Vec<AbortHandle> = {
             let tracker = &mut self.connections.lock().tracker;
             let ids = tracker.idle_connections(self.limits.first_request_timeout);
             ids.into_iter()
                 .filter_map(|id| tracker.remove(id))
                 .collect()
         };
-        for task in idle {
+        for task in idle_tasks {
             task.abort();
             metrics::CLOSED_CONNECTIONS.of("silent").increment(1);
         }

@@ -79,7 +79,7 @@ mod tests {
             let address = local_connect_address(listener.local_addr().unwrap());
             TcpStream::connect(address).await.unwrap();
         }
-        let specific = listen_with("[::1]:0".parse().unwrap(), no_ipv6);
-        assert!(specific.is_err(), "only the wildcard falls back");
+        let loopback_result = listen_with("[::1]:0".parse().unwrap(), no_ipv6);
+        assert!(loopback_result.is_err(), "only the wildcard falls back");
     }
 }

@@ -64,15 +64,15 @@ async fn assert_closed(mut stream: TcpStream) {
 /// 128 and accepts none, so any that overflowed the backlog would time out.
 #[tokio::test]
 async fn backlog_holds_hundreds_of_connections() {
-    const WAITING: usize = 200;
+    const CONNECTION_COUNT: usize = 200;
     let (_listener, address) = listen(1, TIMEOUT);
     let connect = |_| std::net::TcpStream::connect_timeout(&address, TIMEOUT);
-    let waiting: io::Result<Vec<_>> = (0..WAITING).map(connect).collect();
+    let connections: io::Result<Vec<_>> = (0..CONNECTION_COUNT).map(connect).collect();
     assert_eq!(
-        waiting
+        connections
             .expect("the backlog should hold all connections")
             .len(),
-        WAITING
+        CONNECTION_COUNT
     );
 }
 
@@ -92,8 +92,9 @@ async fn closes_connection_without_valid_request() {
     round_trip(&mut active, b'x').await;
 }
 
-/// At the limit, a new connection evicts one that has not logged in, never one that has. If all
-/// have logged in, the new connection is closed. The limit is never exceeded.
+/// At the limit, a new connection evicts a connection that has not logged in. Logged-in connections
+/// are never evicted: if all connections have logged in, the new connection is closed. The limit is
+/// never exceeded.
 #[tokio::test]
 async fn pinned_connections_are_not_evicted_at_limit() {
     let (listener, address) = listen(2, TIMEOUT);
@@ -248,7 +249,7 @@ async fn observed_address(proxies: Proxies, parts: &[&[u8]]) -> Option<String> {
 }
 
 const PROXY_V1: &[u8] = b"PROXY TCP4 192.0.2.1 192.0.2.2 4711 443\r\n";
-/// The same addresses, followed by a padding extension.
+/// A version 2 header with the same addresses as `PROXY_V1`, followed by a padding extension.
 const PROXY_V2: &[u8] =
     b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x10\xc0\0\x02\x01\xc0\0\x02\x02\x12\x67\x01\xbb\x04\0\x01\0";
 
@@ -275,7 +276,7 @@ async fn trusted_proxy_reports_client_address() {
 #[tokio::test]
 async fn accepts_only_configured_header_from_trusted_proxy() {
     let (tcp, http) = (Forwarding::ProxyProtocol, Forwarding::XForwardedFor);
-    for (trusted, forwarding, sent, expected) in [
+    for (trusted, forwarding, parts, expected) in [
         ("10.0.0.0/8", tcp, &[&b""[..]][..], Some("127.0.0.1")),
         ("10.0.0.0/8", tcp, &[PROXY_V1], None),
         ("10.0.0.0/8", http, &[b""], Some("127.0.0.1")),
@@ -284,11 +285,11 @@ async fn accepts_only_configured_header_from_trusted_proxy() {
         ("127.0.0.0/8", tcp, &[b""], None),
         ("127.0.0.0/8", tcp, &[PROXY_V2, PROXY_V1], None),
     ] {
-        let observed = observed_address(proxies(trusted, forwarding), sent).await;
+        let client_address = observed_address(proxies(trusted, forwarding), parts).await;
         assert_eq!(
-            observed.as_deref(),
+            client_address.as_deref(),
             expected,
-            "{trusted} {forwarding:?} {sent:?}"
+            "{trusted} {forwarding:?} {parts:?}"
         );
     }
 }
@@ -339,22 +340,22 @@ async fn clients_on_one_proxy_connection_are_limited_separately() {
     permit.clients = Clients::Forwarded(proxies, Mutex::default());
     let service = request_service(routes.into(), Arc::new(permit), None);
     let quota = UNAUTHENTICATED_REQUESTS_MAX as usize;
-    let mut open = Vec::new();
+    let mut open_responses = Vec::new();
     for (client, path, expected) in [
         ("192.0.2.1", "/login", 2 * quota),
         ("192.0.2.2", "/", quota),
         ("192.0.2.3", "/", quota),
     ] {
-        let mut accepted = 0;
+        let mut accepted_count = 0;
         for _ in 0..2 * quota {
             let request = Request::get(path).header("x-forwarded-for", client);
             let response = service
                 .call(request.body(Body::empty()).unwrap())
                 .await
                 .unwrap();
-            accepted += usize::from(response.status().is_success());
-            open.push(response);
+            accepted_count += usize::from(response.status().is_success());
+            open_responses.push(response);
         }
-        assert_eq!(accepted, expected, "{client}");
+        assert_eq!(accepted_count, expected, "{client}");
     }
 }

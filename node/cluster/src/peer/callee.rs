@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
+use roost_base::ids::NodeId;
 use roost_base::metrics;
-use roost_base::types::NodeId;
 use roost_proto::peer::failure::Reason;
 use roost_proto::peer::message::Message as Kind;
 use roost_proto::peer::request::Request as RequestKind;
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::credits::{Credits, Permit};
-use super::frames::{Credit, FrameQueue, GaugeGuard, QueuedMessage, encoded_len};
+use super::frame_queue::{Credit, FrameQueue, GaugeGuard, QueuedMessage, encoded_len};
 use super::{Lane, LinkId, LinkLimits, MESSAGE_BYTES_MAX, Service};
 
 /// Maximum time that a call may run, regardless of its deadline.
@@ -37,7 +37,7 @@ pub(super) struct Callee {
     pushes: mpsc::UnboundedSender<Push>,
     credits: Arc<Credits>,
     /// Attach requests that are still pending. The value is true once the caller has detached.
-    attaching: Arc<Mutex<BTreeMap<u64, bool>>>,
+    pending_attaches: Arc<Mutex<BTreeMap<u64, bool>>>,
     closed: CancellationToken,
     served_calls: ::metrics::Gauge,
 }
@@ -54,9 +54,11 @@ impl Callee {
         closed: CancellationToken,
     ) -> (Self, FrameQueue) {
         // Bounded by `open_calls_max`: a reply holds its call's permit until it is sent. An
-        // overload rejection holds no permit here, but its caller holds one.
+        // overload rejection holds no permit on this node, but the caller holds a permit for the
+        // rejected call.
         let (outgoing, queue) = mpsc::unbounded_channel();
-        // Bounded by the windows of the link's attachments, whose number each shard limits.
+        // Bounded by the windows of the link's attachments. Each shard limits its number of
+        // attachments.
         let (pushes, push_receiver) = mpsc::unbounded_channel();
         let frames = FrameQueue::new(queue, push_receiver, closed.clone(), limits);
         let callee = Self {
@@ -66,7 +68,7 @@ impl Callee {
             outgoing,
             pushes,
             credits: Credits::new(limits.open_calls_max),
-            attaching: Arc::default(),
+            pending_attaches: Arc::default(),
             closed,
             served_calls: metrics::SERVED_CALLS.of(lane.as_str()),
         };
@@ -99,14 +101,15 @@ impl Callee {
     fn handle_call(&self, call: Call) {
         let request = call.request.unwrap_or_default();
         let Some(credit) = self.credits.try_acquire(&request) else {
-            // Also bounded: the caller holds a permit for this call.
+            // The rejection needs no permit: it is bounded by the permit that the caller holds for
+            // this call.
             return self.reply(call.id, overloaded(), Credit::NoPermit);
         };
         let deadline = Duration::from_millis(call.deadline_ms.into()).min(DEADLINE_MAX);
         match request.request {
             Some(RequestKind::Attach(attach)) => {
                 let attachment_id = attach.attachment;
-                self.attaching.lock().insert(attachment_id, false);
+                self.pending_attaches.lock().insert(attachment_id, false);
                 let pushes = self.pushes.clone();
                 let response = self.service.attach(self.from, self.link, pushes, attach);
                 let callee = self.clone();
@@ -148,8 +151,8 @@ impl Callee {
     }
 
     fn handle_detach(&self, detach: Detach) {
-        if let Some(detached) = self.attaching.lock().get_mut(&detach.attachment) {
-            *detached = true;
+        if let Some(is_detached) = self.pending_attaches.lock().get_mut(&detach.attachment) {
+            *is_detached = true;
             return;
         }
         self.service.detach(self.link, detach);
@@ -157,12 +160,12 @@ impl Callee {
 
     /// Ends a new attachment if the caller detached or the link closed while it was being created.
     fn finish_attach(&self, attachment_id: u64) {
-        let detached = self
-            .attaching
+        let is_detached = self
+            .pending_attaches
             .lock()
             .remove(&attachment_id)
             .unwrap_or(false);
-        if detached || self.closed.is_cancelled() {
+        if is_detached || self.closed.is_cancelled() {
             self.service.detach(
                 self.link,
                 Detach {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use roost_base::ids::NodeId;
 use roost_base::metrics;
-use roost_base::types::NodeId;
 use roost_proto::peer::message::Message as Kind;
 use roost_proto::peer::push::Push as PushKind;
 use roost_proto::peer::{Call, Detach, Frame, Grant, Push, Reply, Request, Response};
@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::credits::Permit;
-use super::frames::{Credit, FrameQueue, GaugeGuard, QueuedMessage, encoded_len};
+use super::frame_queue::{Credit, FrameQueue, GaugeGuard, QueuedMessage, encoded_len};
 use super::{Error, LinkLimits, MESSAGE_BYTES_MAX, PushSink};
 
 /// The calling node's end of an open link.
@@ -23,7 +23,7 @@ pub(super) struct Caller {
     node: NodeId,
     outgoing: mpsc::UnboundedSender<QueuedMessage>,
     /// `None` once the link has closed, so that no call or attachment can be added afterward.
-    open: Mutex<Option<InFlight>>,
+    in_flight: Mutex<Option<InFlight>>,
     closed: CancellationToken,
     /// Number of queued grants and detaches, across all of the node's links.
     pending_grants: ::metrics::Gauge,
@@ -53,7 +53,7 @@ impl Caller {
         let caller = Self {
             node,
             outgoing,
-            open: Mutex::new(Some(InFlight::default())),
+            in_flight: Mutex::new(Some(InFlight::default())),
             closed,
             pending_grants: metrics::PENDING_GRANTS.handle(),
         };
@@ -96,9 +96,9 @@ impl Caller {
         attachment_id: u64,
         pushes: PushSink,
     ) -> Result<OpenAttachment, Error> {
-        let mut open = self.open.lock();
-        let open = open.as_mut().ok_or(Error::Unreachable(self.node))?;
-        open.attachments.insert(attachment_id, pushes);
+        let mut in_flight = self.in_flight.lock();
+        let in_flight = in_flight.as_mut().ok_or(Error::Unreachable(self.node))?;
+        in_flight.attachments.insert(attachment_id, pushes);
         Ok(OpenAttachment {
             caller: Some(Arc::clone(self)),
             attachment_id,
@@ -119,8 +119,8 @@ impl Caller {
     }
 
     fn send_counted(&self, message: Kind) {
-        let counted = GaugeGuard::new(&self.pending_grants);
-        self.send(message, Credit::Counted(counted));
+        let gauge_guard = GaugeGuard::new(&self.pending_grants);
+        self.send(message, Credit::Counted(gauge_guard));
     }
 
     pub(super) fn send(&self, message: Kind, credit: Credit) {
@@ -144,8 +144,8 @@ impl Caller {
     /// Fails every call and ends every attachment.
     pub(super) fn close(&self) {
         self.closed.cancel();
-        let open = self.open.lock().take();
-        drop(open);
+        let in_flight = self.in_flight.lock().take();
+        drop(in_flight);
     }
 
     fn open_call(
@@ -153,14 +153,14 @@ impl Caller {
         id: u64,
         response: oneshot::Sender<Response>,
     ) -> Result<OpenCall<'_>, Error> {
-        let mut open = self.open.lock();
-        let open = open.as_mut().ok_or(Error::Unreachable(self.node))?;
-        open.calls.insert(id, response);
+        let mut in_flight = self.in_flight.lock();
+        let in_flight = in_flight.as_mut().ok_or(Error::Unreachable(self.node))?;
+        in_flight.calls.insert(id, response);
         Ok(OpenCall { caller: self, id })
     }
 
     fn handle_reply(&self, reply: Reply) {
-        let call = self.with_open(|open| open.calls.remove(&reply.id));
+        let call = self.with_in_flight(|in_flight| in_flight.calls.remove(&reply.id));
         match call {
             Some(call) => {
                 // Fails if the caller has just stopped waiting.
@@ -174,7 +174,8 @@ impl Caller {
         let attachment_id = push.attachment;
         let is_last = matches!(push.push, Some(PushKind::Ended(_)));
         // Drop late pushes for an attachment that has ended.
-        let Some(sink) = self.with_open(|open| open.attachments.get(&attachment_id).cloned())
+        let Some(sink) =
+            self.with_in_flight(|in_flight| in_flight.attachments.get(&attachment_id).cloned())
         else {
             return;
         };
@@ -186,13 +187,13 @@ impl Caller {
     }
 
     fn remove_attachment(&self, attachment_id: u64) {
-        drop(self.with_open(|open| open.attachments.remove(&attachment_id)));
+        drop(self.with_in_flight(|in_flight| in_flight.attachments.remove(&attachment_id)));
     }
 
     /// Runs `operation` under the lock and returns its result, so that the caller drops the result
     /// outside the lock.
-    fn with_open<T>(&self, operation: impl FnOnce(&mut InFlight) -> Option<T>) -> Option<T> {
-        self.open.lock().as_mut().and_then(operation)
+    fn with_in_flight<T>(&self, operation: impl FnOnce(&mut InFlight) -> Option<T>) -> Option<T> {
+        self.in_flight.lock().as_mut().and_then(operation)
     }
 }
 
@@ -204,7 +205,10 @@ struct OpenCall<'a> {
 
 impl Drop for OpenCall<'_> {
     fn drop(&mut self) {
-        drop(self.caller.with_open(|open| open.calls.remove(&self.id)));
+        drop(
+            self.caller
+                .with_in_flight(|in_flight| in_flight.calls.remove(&self.id)),
+        );
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! [`LinkLimits::open_calls_max`](super::LinkLimits) caps all calls. One eighth is reserved for
 //! node-to-node calls, mainly Raft entries; client requests cannot use it. Of the rest, requests to
-//! one shard may use at most as many calls as they leave free for other shards. Unresponsive shards
+//! a single shard may not use more calls than remain free for other shards. Unresponsive shards
 //! therefore never exhaust the link, however many there are.
 
 use std::collections::BTreeMap;

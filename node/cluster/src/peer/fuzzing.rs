@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_proto::peer::{Frame, Message};
 use tokio_util::sync::CancellationToken;
 
 use super::callee::Callee;
 use super::caller::Caller;
-use super::frames::encoded_len;
+use super::frame_queue::encoded_len;
 use super::{Lane, LinkId, LinkLimits, Service};
 
 /// Feeds a frame to both ends of a link that has one open attachment, and returns the responses
@@ -21,11 +21,11 @@ use super::{Lane, LinkId, LinkLimits, Service};
 pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
     for Message { message } in frame.messages.iter().cloned() {
         let estimated_len = message.as_ref().map_or(usize::MAX, encoded_len);
-        let single = Frame {
+        let single_message_frame = Frame {
             messages: vec![Message { message }],
         };
         assert!(
-            single.encoded_len() <= estimated_len,
+            single_message_frame.encoded_len() <= estimated_len,
             "the frame is larger than estimated"
         );
     }
@@ -46,16 +46,16 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
     // Keep the link open after the frame until every task has had a chance to run.
     let (close, close_signal) = futures::channel::oneshot::channel::<()>();
     let frames = stream::iter([frame]).chain(stream::once(close_signal).filter_map(async |_| None));
-    let running = tokio::spawn(callee.run(Box::pin(frames)));
-    let collecting = tokio::spawn(responses.collect::<Vec<Frame>>());
+    let callee_task = tokio::spawn(callee.run(Box::pin(frames)));
+    let collector_task = tokio::spawn(responses.collect::<Vec<Frame>>());
     for _ in 0..4 {
         tokio::task::yield_now().await;
     }
     drop(close);
-    running
+    callee_task
         .await
         .expect("no frame should crash the link's task");
-    collecting
+    collector_task
         .await
         .expect("no response should crash the collector task")
 }

@@ -18,8 +18,8 @@ use hyper::Uri;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use prost::Message as _;
-use roost_base::telemetry::Throttle;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
+use roost_base::logging::Throttle;
 use roost_base::versions;
 use roost_proto::peer::peer_client::PeerClient;
 use roost_proto::peer::{Frame, Introduction};
@@ -39,7 +39,7 @@ use super::{
     CONNECT_TIMEOUT, Dial, DialError, FrameQueue, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Lane,
     MESSAGE_BYTES_MAX, OPEN_TIMEOUT, SyncCounts,
 };
-use crate::tls::cluster;
+use crate::tls::peer_mtls;
 
 /// Stream metadata key for the cluster id.
 pub const CLUSTER_KEY: &str = "roost-cluster";
@@ -98,11 +98,11 @@ impl Dialer {
         let index = self.next_address.lock().get(&(node, lane)).copied();
         let next = index.unwrap_or(0) % addresses.len().max(1);
         let address = addresses.get(next).ok_or(DialError::UnknownAddress)?;
-        let opened = self.open_with_timeout(address, node, lane, frames).await;
-        if opened.is_err() {
+        let result = self.open_with_timeout(address, node, lane, frames).await;
+        if result.is_err() {
             *self.next_address.lock().entry((node, lane)).or_default() = next + 1;
         }
-        opened
+        result
     }
 
     async fn open_with_timeout(
@@ -112,8 +112,8 @@ impl Dialer {
         lane: Lane,
         frames: FrameQueue,
     ) -> Result<BoxStream<'static, Frame>, DialError> {
-        let opening = self.open_at(address, node, lane, frames);
-        match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
+        let open_future = self.open_at(address, node, lane, frames);
+        match tokio::time::timeout(OPEN_TIMEOUT, open_future).await {
             Ok(Ok(stream)) => Ok(stream),
             Ok(Err(ConnectError::Rejected { address, reason })) => {
                 Err(DialError::Rejected { address, reason })
@@ -146,7 +146,7 @@ impl Dialer {
             Lane::Traffic => client.traffic(request).await,
             Lane::Bulk => client.bulk(request).await,
         };
-        let frames = response.map_err(rejected(address))?.into_inner();
+        let frames = response.map_err(to_rejected_error(address))?.into_inner();
         let frames = frames.inspect_err(move |status| log_link_closed(node, lane, status));
         // The connection closes when its client is dropped, so the stream owns the client.
         Ok(frames
@@ -245,7 +245,7 @@ pub async fn introduce(
     with_timeout(address, timeout, async {
         let mut client = connect(&endpoint(address)?, tls, address, None).await?;
         let response = client.introduce(introduction).await;
-        Ok(response.map_err(rejected(address))?.into_inner())
+        Ok(response.map_err(to_rejected_error(address))?.into_inner())
     })
     .await
 }
@@ -278,7 +278,7 @@ async fn connect(
 ) -> Result<PeerClient<Channel>, ConnectError> {
     let connector = Connector {
         tls: Arc::clone(tls).into(),
-        name: cluster::server_name(target),
+        name: peer_mtls::server_name(target),
         address: address.into(),
     };
     let channel = endpoint.connect_with_connector(connector).await;
@@ -316,9 +316,9 @@ impl Service<Uri> for Connector {
     fn call(&mut self, _: Uri) -> Self::Future {
         let connector = self.clone();
         Box::pin(async move {
-            let connecting = TcpStream::connect(&*connector.address);
-            let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
-            let stream = connected
+            let connect_future = TcpStream::connect(&*connector.address);
+            let result = tokio::time::timeout(CONNECT_TIMEOUT, connect_future).await;
+            let stream = result
                 .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connect timed out"))??;
             stream.set_nodelay(true)?;
             let mut stream = connector.tls.connect(connector.name, stream).await?;
@@ -330,7 +330,8 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// Whether either side rejected the other's certificate for a reason other than the node it names.
+/// Whether either side rejected the other's certificate for any reason other than a node name
+/// mismatch.
 fn is_token_mismatch(error: &(dyn std::error::Error + 'static)) -> bool {
     use AlertDescription::{BadCertificate, DecryptError, UnknownCA};
     use CertificateError::{NotValidForName, NotValidForNameContext};
@@ -370,7 +371,7 @@ fn no_connection(address: &str, reason: impl ToString) -> ConnectError {
     }
 }
 
-fn rejected(address: &str) -> impl Fn(Status) -> ConnectError {
+fn to_rejected_error(address: &str) -> impl Fn(Status) -> ConnectError {
     let address = address.to_owned();
     move |status| ConnectError::Rejected {
         address: address.clone(),

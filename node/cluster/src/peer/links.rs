@@ -1,11 +1,11 @@
 //! A node's links to all nodes, including itself. A link is opened on first use, kept open, and
 //! reopened when it breaks.
 //!
-//! One task per node and lane dials and reads. While a link is being dialed, on first use or right
-//! after a break, calls are queued in order, subject to their deadlines. After a failed attempt,
-//! calls fail fast until an attempt succeeds, so that a dead node delays no caller. A node's calls
-//! to itself have the same limits but go directly to its own [`Service`]. Only its attachments to
-//! itself use a link, one without a socket.
+//! One task per node and lane dials the link and reads from it. While a link is being dialed, on
+//! first use or right after a break, calls are queued in order, subject to their deadlines. After a
+//! failed attempt, calls fail fast until an attempt succeeds, so that a dead node delays no caller.
+//! A node's calls to itself have the same limits but go directly to its own [`Service`]. Only its
+//! attachments to itself use a link, which is a loopback link without a socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,8 +18,8 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
+use roost_base::ids::NodeId;
 use roost_base::metrics;
-use roost_base::types::NodeId;
 use roost_proto::peer::request::Request as RequestKind;
 use roost_proto::peer::response::Response as ResponseKind;
 use roost_proto::peer::{
@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use super::callee::Callee;
 use super::caller::Caller;
 use super::credits::Credits;
-use super::frames::{FrameQueue, GaugeGuard};
+use super::frame_queue::{FrameQueue, GaugeGuard};
 use super::{AttachmentId, Error, Lane, LinkId, LinkLimits, Peers, PushSink, Service};
 
 /// Opens streams to other nodes.
@@ -76,7 +76,7 @@ pub enum DialError {
 pub struct Links(Arc<Inner>);
 
 struct Inner {
-    me: NodeId,
+    local_node: NodeId,
     limits: LinkLimits,
     dial: Arc<dyn Dial>,
     local_service: OnceLock<Arc<dyn Service>>,
@@ -91,24 +91,24 @@ struct Inner {
 
 struct Link {
     /// `None` after a failed attempt, until an attempt succeeds.
-    open: Mutex<Option<Arc<Caller>>>,
+    caller: Mutex<Option<Arc<Caller>>>,
     credits: Arc<Credits>,
     open_calls: ::metrics::Gauge,
 }
 
 impl Links {
-    /// Creates the links of node `me`. `seed` seeds the backoff jitter. Canceling `shutdown` closes
-    /// the links permanently.
+    /// Creates the links of `local_node`. `seed` seeds the backoff jitter. Canceling `shutdown`
+    /// closes the links permanently.
     #[must_use]
     pub fn new(
-        me: NodeId,
+        local_node: NodeId,
         limits: LinkLimits,
         dial: Arc<dyn Dial>,
         seed: u64,
         shutdown: CancellationToken,
     ) -> Self {
         Self(Arc::new(Inner {
-            me,
+            local_node,
             limits,
             dial,
             local_service: OnceLock::new(),
@@ -131,7 +131,7 @@ impl Links {
         let link = links.entry((node, lane)).or_insert_with(|| {
             let (caller, frames) = self.0.new_caller(node);
             let link = Arc::new(Link {
-                open: Mutex::new(Some(Arc::clone(&caller))),
+                caller: Mutex::new(Some(Arc::clone(&caller))),
                 credits: Credits::new(self.0.limits.open_calls_max),
                 open_calls: metrics::OPEN_CALLS.of(lane.as_str()),
             });
@@ -150,7 +150,7 @@ impl Links {
     /// Returns the caller of the open link, if any.
     fn open_caller(&self, node: NodeId, lane: Lane) -> Option<Arc<Caller>> {
         let links = self.0.links.lock();
-        links.get(&(node, lane))?.open.lock().clone()
+        links.get(&(node, lane))?.caller.lock().clone()
     }
 
     fn allocate_id(&self) -> u64 {
@@ -165,17 +165,17 @@ impl Links {
         deadline: Duration,
         request: Request,
     ) -> Result<Response, Error> {
-        let me = self.0.me;
-        let link = self.link(me, lane);
+        let local_node = self.0.local_node;
+        let link = self.link(local_node, lane);
         let _credit = link
             .credits
             .try_acquire(&request)
-            .ok_or(Error::Overloaded(me))?;
+            .ok_or(Error::Overloaded(local_node))?;
         let _open_call = GaugeGuard::new(&link.open_calls);
-        let response = tokio::time::timeout(deadline, service.call(me, request));
+        let response = tokio::time::timeout(deadline, service.call(local_node, request));
         match self.0.shutdown.run_until_cancelled(response).await {
-            Some(response) => response.map_err(|_| Error::TimedOut(me)),
-            None => Err(Error::Unreachable(me)),
+            Some(response) => response.map_err(|_| Error::TimedOut(local_node)),
+            None => Err(Error::Unreachable(local_node)),
         }
     }
 
@@ -192,7 +192,7 @@ impl Links {
         let credit = link.credits.try_acquire(&request);
         let credit = credit.ok_or(Error::Overloaded(node))?;
         let _open_call = GaugeGuard::new(&link.open_calls);
-        let caller = link.open.lock().clone().ok_or(Error::Unreachable(node))?;
+        let caller = link.caller.lock().clone().ok_or(Error::Unreachable(node))?;
         let setup = setup(&caller)?;
         let response = caller
             .call(self.allocate_id(), deadline, request, credit)
@@ -210,7 +210,12 @@ impl Peers for Links {
         request: Request,
     ) -> BoxFuture<'_, Result<Response, Error>> {
         Box::pin(async move {
-            let reply = match self.0.local_service.get().filter(|_| node == self.0.me) {
+            let reply = match self
+                .0
+                .local_service
+                .get()
+                .filter(|_| node == self.0.local_node)
+            {
                 Some(service) => {
                     self.call_local(service.as_ref(), lane, deadline, request)
                         .await
@@ -244,14 +249,14 @@ impl Peers for Links {
                     caller.open_attachment(attachment_id, pushes)
                 })
                 .await;
-            let (open, response) = result.inspect_err(count_failure)?;
+            let (attachment, response) = result.inspect_err(count_failure)?;
             let response = match response.response {
                 Some(ResponseKind::Attach(response)) => response,
                 Some(ResponseKind::Failure(failure)) => return Err(Error::Failed(node, failure)),
                 _ => return Err(Error::Failed(node, Failure::default())),
             };
             if response.error.is_none() {
-                open.keep();
+                attachment.keep();
             }
             Ok((AttachmentId(attachment_id), response))
         })
@@ -287,7 +292,7 @@ impl Inner {
         frames: FrameQueue,
     ) -> Result<BoxStream<'static, Frame>, DialError> {
         metrics::REDIALS.of(lane.as_str()).increment(1);
-        if node != self.me {
+        if node != self.local_node {
             return self.dial.dial(node, lane, frames).await;
         }
         let service = self.local_service.get().ok_or(DialError::UnknownAddress)?;
@@ -331,11 +336,11 @@ impl Redialer {
                     self.read(&caller, incoming).await;
                     if opened_at.elapsed() >= backoff.max() {
                         backoff.reset();
-                        let (next, next_frames) = self.inner.new_caller(self.node);
+                        let (next_caller, next_frames) = self.inner.new_caller(self.node);
                         // Publish the new link first, so that callers woken by the close find it.
-                        self.publish(Some(Arc::clone(&next)));
+                        self.publish(Some(Arc::clone(&next_caller)));
                         caller.close();
-                        (caller, frames) = (next, next_frames);
+                        (caller, frames) = (next_caller, next_frames);
                         continue;
                     }
                     // The link broke soon after it opened: back off here too, to avoid a tight
@@ -379,7 +384,7 @@ impl Redialer {
 
     /// Sets the link that callers use, and returns the previous one.
     fn publish(&self, caller: Option<Arc<Caller>>) -> Option<Arc<Caller>> {
-        std::mem::replace(&mut *self.link.open.lock(), caller)
+        std::mem::replace(&mut *self.link.caller.lock(), caller)
     }
 }
 

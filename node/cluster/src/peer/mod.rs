@@ -3,7 +3,7 @@
 //!
 //! Higher layers use two traits: [`Peers`] sends requests to other nodes, and [`Service`] handles
 //! requests from them. [`Links`] implements [`Peers`] over any transport that implements [`Dial`]:
-//! [`grpc`] between real nodes, and [`memory`] in tests that run an entire cluster on one thread.
+//! [`grpc`] between real nodes, and [`simulated_network`] in tests that run an entire cluster on one thread.
 //!
 //! Messages from one node to another on the same lane arrive in order, or the link breaks. A broken
 //! link immediately fails its open calls and ends its attachments. A call either gets a response or
@@ -18,25 +18,25 @@
 mod callee;
 mod caller;
 mod credits;
-mod frames;
+mod frame_queue;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod grpc;
 mod links;
-pub mod memory;
 mod rollback_detection;
 pub mod server;
+pub mod simulated_network;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-pub use frames::FrameQueue;
+pub use frame_queue::FrameQueue;
 use futures::future::BoxFuture;
 pub use links::{Dial, DialError, Links};
 pub use rollback_detection::SyncCounts;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_proto::peer::{
     AttachRequest, AttachResponse, Detach, Failure, Grant, Push, Request, Response,
 };
@@ -44,8 +44,8 @@ use tokio::sync::{mpsc, watch};
 
 /// Maximum size of a message, and therefore of a frame, in either direction. A frame is limited to
 /// [`LinkLimits::frame_bytes_max`] unless it holds a single larger message. The largest message is
-/// an append of one proposal, which is 1 MiB or a single larger command. The rest is headroom for
-/// the encoding.
+/// an append with one proposal, which holds up to 1 MiB of commands or a single larger command. The
+/// rest of the limit is headroom for the encoding.
 pub const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Limits on a node's links. Every node uses the defaults; tests override them.
@@ -53,7 +53,7 @@ pub const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub struct LinkLimits {
     /// Maximum number of open calls to one node on one stream, enforced by both nodes. Beyond it,
     /// callers get [`Error::Overloaded`]. One eighth is reserved for calls other than client
-    /// requests. Requests to one shard may use at most as many calls as they leave free for other
+    /// requests. Requests to a single shard may not use more calls than remain free for other
     /// shards.
     pub open_calls_max: usize,
     /// Maximum number of messages per frame. The rest go into the next frame.
@@ -98,8 +98,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a ping response after which a link is closed. A single lost ping does not close it.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The stream that carries a call. Each lane has its own stream, so that heartbeats are not blocked
-/// by log entries, nor entries by snapshots.
+/// The stream that carries a call. Each lane has its own stream, so that log entries do not block
+/// heartbeats and snapshots do not block log entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// Heartbeats, votes, leadership transfers, clock readings.
@@ -146,8 +146,8 @@ pub enum Error {
 
 /// Channel for an attachment's pushes. It is bounded by the windows that the session granted for
 /// entries and notices. When the link breaks, the sender is dropped, the receiver ends, and the
-/// session reattaches. Each session has one channel and most are idle, so this uses a channel type
-/// that allocates no buffer while empty.
+/// session reattaches. Each session has one channel and most sessions are idle, so this uses a
+/// channel type that allocates no buffer while empty.
 pub type PushSink = futures::channel::mpsc::UnboundedSender<Push>;
 
 /// Sends requests to other nodes.
@@ -180,11 +180,11 @@ pub trait Peers: Send + Sync + 'static {
     /// Ends an attachment whose session has ended. Best effort, like [`Peers::grant`].
     fn detach(&self, node: NodeId, detach: Detach);
 
-    /// Watches the set of nodes whose control link broke or never opened, and that no dial has
-    /// reached since. If only the process died, the node is listed immediately, because its host
-    /// resets the link and refuses new connections. If the host or the network failed, the node is
-    /// listed when a dial times out. A listed node is not necessarily dead: it may still reach this
-    /// one.
+    /// Watches the set of nodes whose control link broke or never opened, and that have not been
+    /// redialed successfully since. If only the process died, the node is listed immediately,
+    /// because its host resets the link and refuses new connections. If the host or the network
+    /// failed, the node is listed when a dial times out. A listed node is not necessarily dead: it
+    /// may still be able to reach this node.
     fn unreachable_nodes(&self) -> watch::Receiver<BTreeSet<NodeId>>;
 }
 
@@ -192,8 +192,8 @@ pub trait Peers: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AttachmentId(pub u64);
 
-/// Identifies an incoming link at the node that pushes over it. When the link breaks,
-/// [`Service::link_closed`] ends its attachments.
+/// Identifies an incoming link on the called node, which sends pushes over it. When the link
+/// breaks, [`Service::link_closed`] ends its attachments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 

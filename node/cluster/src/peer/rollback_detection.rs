@@ -1,11 +1,12 @@
 //! Detects a store that was rolled back to an old copy of itself, by counting syncs.
 //!
 //! Each store counts its syncs, and a node syncs every vote and entry before it responds. Each node
-//! reports its count to the others once per second. A new process starts with a sync of its own. If
-//! another node has already seen that count, the store has lost votes or entries: a virtual machine
-//! was rolled back, an old backup was restored, or a disk acknowledged a sync that it never
-//! performed. No link to or from such a node is opened, and it rebuilds itself. The count is also
-//! recorded whenever a link opens, which covers processes that run for less than a second.
+//! reports its count to the other nodes once per second. A new process starts by performing a sync.
+//! If another node has already seen the resulting count, the store has lost votes or entries: a
+//! virtual machine was rolled back, an old backup was restored, or a disk acknowledged a sync that
+//! it never performed. No link is opened to or from a node with a rolled-back store, and that node
+//! rebuilds itself. The count is also recorded whenever a link opens, which covers processes that
+//! run for less than a second.
 //!
 //! Only running nodes have the latest counts. The meta shard stores each node's count as of its
 //! last start.
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_proto::storage::{Number, SyncCount};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Error, Store, value};
@@ -25,7 +26,7 @@ pub struct SyncCounts {
     /// This node's count after the first sync of this process.
     at_open: SyncCount,
     /// Last known count of each other node.
-    others: Mutex<BTreeMap<NodeId, SyncCount>>,
+    peer_counts: Mutex<BTreeMap<NodeId, SyncCount>>,
 }
 
 impl SyncCounts {
@@ -35,15 +36,15 @@ impl SyncCounts {
     /// # Errors
     /// Fails if the store cannot be read.
     pub fn new(id: u64, instance: u64, store: Arc<dyn Store>) -> Result<Self, Error> {
-        let opened = SyncCount {
+        let count_at_open = SyncCount {
             store: id,
             instance,
             syncs: last_sync(&*store)?,
         };
         Ok(Self {
             store,
-            at_open: opened,
-            others: Mutex::default(),
+            at_open: count_at_open,
+            peer_counts: Mutex::default(),
         })
     }
 
@@ -68,25 +69,29 @@ impl SyncCounts {
     /// Records the sync count that another node reported. Late reports from an earlier process are
     /// ignored.
     pub fn record(&self, node: NodeId, count: SyncCount) {
-        let mut others = self.others.lock();
-        let existing = others.entry(node).or_default();
-        if count.store != existing.store || count.syncs > existing.syncs {
-            *existing = count;
+        let mut peer_counts = self.peer_counts.lock();
+        let last_known = peer_counts.entry(node).or_default();
+        if count.store != last_known.store || count.syncs > last_known.syncs {
+            *last_known = count;
         }
     }
 
     /// Returns the last known count of another node's store, or the default if there is none.
     #[must_use]
     pub fn last_known(&self, node: NodeId) -> SyncCount {
-        self.others.lock().get(&node).copied().unwrap_or_default()
+        self.peer_counts
+            .lock()
+            .get(&node)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Checks that another node's store, opened at this count, has not lost data.
     ///
     /// # Errors
     /// Fails if the store is an old copy, with a reason for the logs of both nodes.
-    pub fn check(&self, node: NodeId, opened: SyncCount) -> Result<(), String> {
-        check_rollback(opened, self.last_known(node))
+    pub fn check(&self, node: NodeId, count_at_open: SyncCount) -> Result<(), String> {
+        check_rollback(count_at_open, self.last_known(node))
     }
 
     /// Checks this node's store against the count that another node last saw.
@@ -109,13 +114,14 @@ fn last_sync(store: &dyn Store) -> Result<u64, Error> {
 
 /// Compares the count at open with the last known count. A known process may open more links at any
 /// time, so only a new process on the same store is checked.
-fn check_rollback(opened: SyncCount, last_known: SyncCount) -> Result<(), String> {
-    let is_new_process = opened.store == last_known.store && opened.instance != last_known.instance;
-    if is_new_process && opened.syncs <= last_known.syncs {
+fn check_rollback(count_at_open: SyncCount, last_known: SyncCount) -> Result<(), String> {
+    let is_new_process =
+        count_at_open.store == last_known.store && count_at_open.instance != last_known.instance;
+    if is_new_process && count_at_open.syncs <= last_known.syncs {
         return Err(format!(
             "this is an old copy of this data directory: this process starts at sync {}, but \
              another node has already seen sync {}",
-            opened.syncs, last_known.syncs
+            count_at_open.syncs, last_known.syncs
         ));
     }
     Ok(())
@@ -158,8 +164,8 @@ mod tests {
                 is_valid,
                 "{description}"
             );
-            let own = process.check_own(peer.last_known(node));
-            assert_eq!(own.is_ok(), is_valid, "{description}");
+            let own_result = process.check_own(peer.last_known(node));
+            assert_eq!(own_result.is_ok(), is_valid, "{description}");
         }
         peer.record(node, process(7, 0, 4).current());
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Server for other nodes. It handles introductions from startup, and accepts links once the node
-//! is serving.
+//! gRPC server for peer nodes. It handles introductions as soon as it starts, and accepts links
+//! once the node is serving.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -9,8 +9,8 @@ use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::server::conn::http2::Builder;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use prost::Message as _;
-use roost_base::telemetry::Throttle;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
+use roost_base::logging::Throttle;
 use roost_base::versions;
 use roost_base::versions::{PEER_WIRE_VERSION, PEER_WIRE_VERSION_MIN};
 use roost_proto::peer::peer_server::{Peer, PeerServer};
@@ -40,8 +40,9 @@ pub trait AdmissionPolicy: Send + Sync + 'static {
     /// Returns the reason for the rejection, which the other node logs.
     fn admit(&self, cluster_id: &str, node: NodeId) -> Result<(), String>;
 
-    /// Checks that neither store is an old copy: the caller's by its count at open, and this node's
-    /// against the caller's last known count.
+    /// Checks that neither node's store is a stale copy. The caller's store is checked by the sync
+    /// count it had when it was opened, and this node's store against the last sync count that the
+    /// caller saw from it.
     ///
     /// # Errors
     /// Returns the reason for the rejection, which the other node logs.
@@ -52,11 +53,11 @@ pub trait AdmissionPolicy: Send + Sync + 'static {
         last_known: SyncCount,
     ) -> Result<(), String>;
 
-    /// Handles a node's introduction and returns this node's own.
+    /// Handles a node's introduction and returns this node's introduction.
     fn introduce(&self, node: NodeId, introduction: Introduction) -> Introduction;
 }
 
-/// The server for other nodes. Cheap to clone.
+/// The gRPC server for peer nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct Server(Arc<Inner>);
 
@@ -152,10 +153,10 @@ impl Server {
                 .and_then(|value| SyncCount::decode(value).ok())
                 .ok_or_else(|| format!("missing or invalid metadata {key}"))
         };
-        let wire = number(VERSION_KEY)?;
-        if wire < PEER_WIRE_VERSION_MIN {
+        let wire_version = number(VERSION_KEY)?;
+        if wire_version < PEER_WIRE_VERSION_MIN {
             return Err(Status::failed_precondition(format!(
-                "wire version {wire} is too old for this node, which supports \
+                "wire version {wire_version} is too old for this node, which supports \
                  {PEER_WIRE_VERSION_MIN} to {PEER_WIRE_VERSION}"
             )));
         }
@@ -229,25 +230,27 @@ fn split_at_decode_error(
     impl Stream<Item = Result<Frame, Status>>,
 ) {
     static MALFORMED_LOG: Throttle = Throttle::new();
-    let (reject, rejected) = oneshot::channel();
-    let frames = frames.scan(Some(reject), move |reject, frame| {
+    let (rejection_tx, rejection_rx) = oneshot::channel();
+    let frames = frames.scan(Some(rejection_tx), move |rejection_tx, frame| {
         if frame.as_ref().is_err_and(is_malformed) {
             if let Some(frames) = MALFORMED_LOG.record() {
                 tracing::warn!(node = %from, frames, "received peer frames that cannot be decoded");
             }
             let rejection = Status::invalid_argument("a frame cannot be decoded");
             // Fails if the link has closed.
-            let _ = reject.take().map(|reject| reject.send(Err(rejection)));
+            let _ = rejection_tx
+                .take()
+                .map(|rejection_tx| rejection_tx.send(Err(rejection)));
         }
         std::future::ready(frame.ok())
     });
-    let rejected = rejected.into_stream();
+    let rejection_rx = rejection_rx.into_stream();
     (
         frames,
-        rejected.filter_map(|rejection| std::future::ready(rejection.ok())),
+        rejection_rx.filter_map(|rejection| std::future::ready(rejection.ok())),
     )
 }
 
 fn not_serving() -> Status {
-    Status::unavailable("this node does not serve yet")
+    Status::unavailable("this node is not serving yet")
 }

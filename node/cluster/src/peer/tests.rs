@@ -30,13 +30,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::caller::Caller;
 use super::credits::Credits;
-use super::frames::Credit;
+use super::frame_queue::Credit;
 use super::grpc::{Dialer, introduce};
-use super::memory::Network;
 use super::server::{AdmissionPolicy, Server};
+use super::simulated_network::Network;
 use super::*;
 use crate::listener::{self, Listener};
-use crate::tls::cluster::ClusterTls;
+use crate::tls::peer_mtls::ClusterTls;
 
 fn push_channel() -> (PushSink, futures::channel::mpsc::UnboundedReceiver<Push>) {
     futures::channel::mpsc::unbounded()
@@ -183,7 +183,7 @@ impl TestServer {
         let shutdown = CancellationToken::new();
         let server = Server::new(fake.clone(), limits, shutdown.clone());
         server.serve(fake.clone());
-        let task = tokio::spawn(server.run(listener, trust(2).server));
+        let task = tokio::spawn(server.run(listener, cluster_tls(2).server));
         Self {
             address,
             shutdown,
@@ -212,22 +212,22 @@ fn sync_counts() -> Arc<SyncCounts> {
 }
 
 /// Returns the TLS configuration of a node.
-fn trust(number: u8) -> ClusterTls {
-    trust_with("a token", number)
+fn cluster_tls(number: u8) -> ClusterTls {
+    cluster_tls_with_token("a token", number)
 }
 
-fn trust_with(token: &str, number: u8) -> ClusterTls {
+fn cluster_tls_with_token(token: &str, number: u8) -> ClusterTls {
     ClusterTls::issue(&[token.into()], node(number)).expect("issued")
 }
 
 fn dial(address: SocketAddr, cluster: &str, limits: LinkLimits) -> Links {
-    dial_with(trust(1), address, cluster, limits)
+    dial_with(cluster_tls(1), address, cluster, limits)
 }
 
-fn dial_with(trust: ClusterTls, address: SocketAddr, cluster: &str, limits: LinkLimits) -> Links {
+fn dial_with(tls: ClusterTls, address: SocketAddr, cluster: &str, limits: LinkLimits) -> Links {
     let resolve = Arc::new(move |_| vec![address.to_string()]);
     let cluster = cluster.to_owned();
-    let dialer = Dialer::new(cluster, trust.client, resolve, sync_counts());
+    let dialer = Dialer::new(cluster, tls.client, resolve, sync_counts());
     Links::new(
         node(1),
         limits,
@@ -239,9 +239,9 @@ fn dial_with(trust: ClusterTls, address: SocketAddr, cluster: &str, limits: Link
 
 async fn pair() -> (Arc<FakeService>, TestServer, Links) {
     let fake = Arc::new(FakeService::default());
-    let running = TestServer::start(&fake, "127.0.0.1:0", limits()).await;
-    let links = dial(running.address, CLUSTER, limits());
-    (fake, running, links)
+    let server = TestServer::start(&fake, "127.0.0.1:0", limits()).await;
+    let links = dial(server.address, CLUSTER, limits());
+    (fake, server, links)
 }
 
 fn raft_request(replica: u64) -> Request {
@@ -287,7 +287,7 @@ async fn call_until_up(links: &Links) {
 async fn calls_are_batched_and_started_in_order() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let _guard = ::metrics::set_default_local_recorder(&recorder);
-    let (fake, running, links) = pair().await;
+    let (fake, server, links) = pair().await;
     let replicas: Vec<u64> = (100..1100).collect();
     let responses = join_all(replicas.iter().map(|&replica| call(&links, replica))).await;
     for (replica, response) in replicas.iter().zip(responses) {
@@ -306,12 +306,12 @@ async fn calls_are_batched_and_started_in_order() {
     let frames: u64 = frames.parse().expect("a number");
     // Both directions: 1,000 calls and 1,000 responses.
     assert!(frames < 200, "{frames} frames for 2,000 messages");
-    running.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn slow_call_times_out_without_blocking_others() {
-    let (_fake, running, links) = pair().await;
+    let (_fake, server, links) = pair().await;
     let deadline = Duration::from_millis(300);
     let slow = links.call(
         node(2),
@@ -333,14 +333,14 @@ async fn slow_call_times_out_without_blocking_others() {
         fast_done < Instant::now(),
         "fast calls should not wait for the slow one"
     );
-    running.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
 async fn broken_link_fails_calls_and_ends_attachments_immediately() {
-    let (fake, running, links) = pair().await;
+    let (fake, server, links) = pair().await;
     let mut events = fake.events();
-    let (pushes, mut pushed) = push_channel();
+    let (pushes, mut push_rx) = push_channel();
     links
         .attach(node(2), LONG_TIMEOUT, AttachRequest::default(), pushes)
         .await
@@ -352,7 +352,7 @@ async fn broken_link_fails_calls_and_ends_attachments_immediately() {
         while !fake.received.lock().contains(&HANGING_REPLICA) {
             tokio::task::yield_now().await;
         }
-        running.stop().await;
+        server.stop().await;
     };
     let (response, ()) = tokio::join!(call(&links, HANGING_REPLICA), stop);
     assert_eq!(response, Err(Error::Unreachable(node(2))));
@@ -361,7 +361,7 @@ async fn broken_link_fails_calls_and_ends_attachments_immediately() {
         "the call should fail well before its deadline"
     );
     assert!(
-        pushed.next().await.is_none(),
+        push_rx.next().await.is_none(),
         "the attachment should have ended"
     );
     assert_eq!(events.recv().await.as_deref(), Some("closed"));
@@ -369,56 +369,56 @@ async fn broken_link_fails_calls_and_ends_attachments_immediately() {
 
 #[tokio::test]
 async fn redials_after_server_restart() {
-    let (fake, running, links) = pair().await;
+    let (fake, server, links) = pair().await;
     call(&links, 5).await.expect("up");
-    let address = running.address;
-    running.stop().await;
-    let restarted = TestServer::start(&fake, &address.to_string(), limits()).await;
+    let address = server.address;
+    server.stop().await;
+    let restarted_server = TestServer::start(&fake, &address.to_string(), limits()).await;
     tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
         .await
         .expect("the link should be redialed");
-    restarted.stop().await;
+    restarted_server.stop().await;
 }
 
 /// A node whose process has died is listed as unreachable without waiting for a deadline, and is
 /// removed from the list when it returns.
 #[tokio::test]
 async fn node_refusing_connections_is_unreachable_until_restart() {
-    let (fake, running, links) = pair().await;
+    let (fake, server, links) = pair().await;
     let mut unreachable = links.unreachable_nodes();
     let result = links.call(node(2), Lane::Control, LONG_TIMEOUT, raft_request(5));
     result.await.expect("up");
     assert!(unreachable.borrow_and_update().is_empty());
-    let address = running.address;
-    running.stop().await;
-    let went_down = unreachable.wait_for(|unreachable| unreachable.contains(&node(2)));
-    let went_down = tokio::time::timeout(LONG_TIMEOUT, went_down).await;
-    assert!(went_down.expect("known").is_ok());
-    let restarted = TestServer::start(&fake, &address.to_string(), limits()).await;
-    let came_back =
+    let address = server.address;
+    server.stop().await;
+    let down_result = unreachable.wait_for(|unreachable| unreachable.contains(&node(2)));
+    let down_result = tokio::time::timeout(LONG_TIMEOUT, down_result).await;
+    assert!(down_result.expect("known").is_ok());
+    let restarted_server = TestServer::start(&fake, &address.to_string(), limits()).await;
+    let up_result =
         tokio::time::timeout(LONG_TIMEOUT, unreachable.wait_for(BTreeSet::is_empty)).await;
-    assert!(came_back.expect("known").is_ok());
-    restarted.stop().await;
+    assert!(up_result.expect("known").is_ok());
+    restarted_server.stop().await;
 }
 
 #[tokio::test]
 async fn rejects_node_from_another_cluster() {
-    let (_fake, running, _) = pair().await;
-    let foreign = dial(running.address, "other", limits());
+    let (_fake, server, _) = pair().await;
+    let foreign = dial(server.address, "other", limits());
     assert_eq!(call(&foreign, 5).await, Err(Error::Unreachable(node(2))));
-    running.stop().await;
+    server.stop().await;
 }
 
 /// A caller without an accepted token gets neither a link nor an introduction, and both sides learn
-/// why. One caller has a different token; the other accepts the callee but uses a new token that
-/// the callee does not have yet.
+/// why. The first caller has an unrelated token. The second accepts the callee's token, but
+/// authenticates with a new token that the callee does not have yet.
 #[tokio::test]
 async fn rejects_caller_without_accepted_token() {
-    let (_fake, running, _) = pair().await;
-    let address = running.address.to_string();
+    let (_fake, server, _) = pair().await;
+    let address = server.address.to_string();
     let rotated = ClusterTls::issue(&["new".into(), "a token".into()], node(1)).expect("issued");
-    for foreign in [trust_with("another token", 1), rotated] {
-        let links = dial_with(foreign.clone(), running.address, CLUSTER, limits());
+    for foreign in [cluster_tls_with_token("another token", 1), rotated] {
+        let links = dial_with(foreign.clone(), server.address, CLUSTER, limits());
         assert_eq!(call(&links, 5).await, Err(Error::Unreachable(node(2))));
         let response = introduce(
             &foreign.client,
@@ -432,46 +432,46 @@ async fn rejects_caller_without_accepted_token() {
             "{response:?}"
         );
     }
-    running.stop().await;
+    server.stop().await;
 }
 
 /// A client that uses gRPC without TLS gets an error that explains the problem.
 #[tokio::test]
 async fn rejects_plaintext_caller() {
-    let (_fake, running, _) = pair().await;
-    let client = PeerClient::connect(format!("http://{}", running.address)).await;
+    let (_fake, server, _) = pair().await;
+    let client = PeerClient::connect(format!("http://{}", server.address)).await;
     let mut client = client.expect("connected");
     let response = client.introduce(Introduction::default()).await;
-    let rejected = response.expect_err("rejected");
-    assert!(rejected.message().contains("requires TLS"), "{rejected}");
-    running.stop().await;
+    let status = response.expect_err("rejected");
+    assert!(status.message().contains("requires TLS"), "{status}");
+    server.stop().await;
 }
 
-/// A node whose address changed is found, and another node at its old address is not mistaken for
-/// it. The dialer first has a stale address followed by the right one, and then only another node's
-/// address.
+/// The dialer reaches a node whose address changed, and does not mistake another node at the old
+/// address for it. The first dialer resolves a stale address followed by the correct one; the
+/// second resolves only another node's address.
 #[tokio::test]
 async fn link_reaches_only_target_node_after_address_change() {
-    let (_fake, running, _) = pair().await;
+    let (_fake, server, _) = pair().await;
     let closed_listener = TcpListener::bind("127.0.0.1:0")
         .await
         .expect("a port should be free");
     let dead_address = closed_listener.local_addr().expect("bound").to_string();
     drop(closed_listener);
-    let live_address = running.address.to_string();
+    let live_address = server.address.to_string();
     let links = |addresses: Vec<String>| {
         let resolve = Arc::new(move |_| addresses.clone());
         let cluster = CLUSTER.to_owned();
-        let dialer = Dialer::new(cluster, trust(1).client, resolve, sync_counts());
+        let dialer = Dialer::new(cluster, cluster_tls(1).client, resolve, sync_counts());
         let stop = CancellationToken::new();
         Links::new(node(1), limits(), Arc::new(dialer), 7, stop)
     };
-    let found = links(vec![dead_address, live_address.clone()]);
-    tokio::time::timeout(LONG_TIMEOUT, call_until_up(&found))
+    let moved_links = links(vec![dead_address, live_address.clone()]);
+    tokio::time::timeout(LONG_TIMEOUT, call_until_up(&moved_links))
         .await
         .expect("the second address should be tried");
-    let wrong = links(vec![live_address]);
-    let result = wrong
+    let misdirected_links = links(vec![live_address]);
+    let result = misdirected_links
         .call(node(3), Lane::Traffic, LONG_TIMEOUT, raft_request(5))
         .await;
     assert_eq!(
@@ -479,16 +479,21 @@ async fn link_reaches_only_target_node_after_address_change() {
         Err(Error::Unreachable(node(3))),
         "the address belongs to node 2"
     );
-    running.stop().await;
+    server.stop().await;
 }
 
 /// A node that sends an undecodable frame gets an error; otherwise it would reopen the link and
 /// resend the same frame. The test uses an oversized frame, which no real link sends.
 #[tokio::test]
 async fn undecodable_frame_closes_link_with_error() {
-    let (_fake, running, _) = pair().await;
+    let (_fake, server, _) = pair().await;
     let resolve = Arc::new(|_| Vec::new());
-    let dialer = Dialer::new(CLUSTER.to_owned(), trust(1).client, resolve, sync_counts());
+    let dialer = Dialer::new(
+        CLUSTER.to_owned(),
+        cluster_tls(1).client,
+        resolve,
+        sync_counts(),
+    );
     let push = Push {
         push: Some(push::Push::Ended(Ended {
             leader: "x".repeat(MESSAGE_BYTES_MAX),
@@ -501,7 +506,7 @@ async fn undecodable_frame_closes_link_with_error() {
             message: Some(Kind::Push(push)),
         }],
     };
-    let client = dialer.connect(&running.address.to_string(), node(2)).await;
+    let client = dialer.connect(&server.address.to_string(), node(2)).await;
     let mut client = client
         .expect("connected")
         .max_encoding_message_size(usize::MAX);
@@ -513,7 +518,7 @@ async fn undecodable_frame_closes_link_with_error() {
         .expect("the link should close")
         .expect_err("the link should close with an error");
     assert_eq!(reason.code(), tonic::Code::InvalidArgument, "{reason}");
-    running.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test]
@@ -523,10 +528,10 @@ async fn handles_introductions_before_serving() {
     let address = listener.address().expect("bound");
     let shutdown = CancellationToken::new();
     let server = Server::new(fake, limits(), shutdown.clone());
-    let task = tokio::spawn(server.clone().run(listener, trust(2).server));
+    let task = tokio::spawn(server.clone().run(listener, cluster_tls(2).server));
 
     let text = address.to_string();
-    let (tls, introduction) = (trust(1).client, Introduction::default());
+    let (tls, introduction) = (cluster_tls(1).client, Introduction::default());
     let introduction = Introduction {
         shards: 32,
         ..introduction
@@ -565,8 +570,8 @@ async fn both_sides_enforce_open_call_limit() {
         open_calls_max,
         ..limits()
     };
-    let running = TestServer::start(&fake, "127.0.0.1:0", small_limits(1)).await;
-    let caller = dial(running.address, CLUSTER, small_limits(2));
+    let server = TestServer::start(&fake, "127.0.0.1:0", small_limits(1)).await;
+    let caller = dial(server.address, CLUSTER, small_limits(2));
     let hanging = || {
         caller.call(
             node(2),
@@ -604,12 +609,13 @@ async fn both_sides_enforce_open_call_limit() {
         [HANGING_REPLICA, 7],
         "rejected calls should never start"
     );
-    running.stop().await;
+    server.stop().await;
 }
 
-/// An unresponsive shard leaves link capacity for other shards, and all such shards together leave
-/// capacity for Raft. The test fills the quota of one unresponsive shard after another, calling a
-/// healthy shard in between. With the request quota exhausted, a Raft call still succeeds.
+/// An unresponsive shard leaves link capacity for other shards, and all unresponsive shards
+/// together leave capacity for Raft. The test fills the quota of one unresponsive shard after
+/// another, calling a healthy shard in between. With the request quota exhausted, a Raft call still
+/// succeeds.
 #[tokio::test(start_paused = true)]
 async fn unresponsive_shards_leave_capacity_for_other_shards_and_raft() {
     let network = Network::new(
@@ -659,9 +665,9 @@ async fn unresponsive_shards_leave_capacity_for_other_shards_and_raft() {
 
 #[tokio::test]
 async fn delivers_pushes_and_grants_until_attachment_ends() {
-    let (fake, running, links) = pair().await;
+    let (fake, server, links) = pair().await;
     let mut events = fake.events();
-    let (pushes, mut pushed) = push_channel();
+    let (pushes, mut push_rx) = push_channel();
     let (attachment, response) = links
         .attach(node(2), LONG_TIMEOUT, AttachRequest::default(), pushes)
         .await
@@ -678,7 +684,7 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
         });
     }
     for count in 1..=100 {
-        let push = pushed.next().await.expect("pushed");
+        let push = push_rx.next().await.expect("pushed");
         let Some(push::Push::Entries(entries)) = push.push else {
             panic!("unexpected push");
         };
@@ -702,23 +708,23 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
         },
     );
     assert_eq!(events.recv().await.as_deref(), Some("detach"));
-    assert!(pushed.next().await.is_none(), "detached");
+    assert!(push_rx.next().await.is_none(), "detached");
 
-    let (pushes, mut pushed) = push_channel();
+    let (pushes, mut push_rx) = push_channel();
     let (attachment, _) = links
         .attach(node(2), LONG_TIMEOUT, AttachRequest::default(), pushes)
         .await
         .expect("attached");
     fake.push(ended_push(attachment));
     assert!(
-        pushed.next().await.is_some(),
+        push_rx.next().await.is_some(),
         "the final push should arrive"
     );
     assert!(
-        pushed.next().await.is_none(),
+        push_rx.next().await.is_none(),
         "nothing should follow the final push"
     );
-    running.stop().await;
+    server.stop().await;
 }
 
 /// The other node may have created the attachment even though its response never arrived.
@@ -733,7 +739,7 @@ async fn abandoned_attachment_is_detached() {
         shard: HANGING_REPLICA as u32,
         ..AttachRequest::default()
     };
-    let (pushes, mut pushed) = push_channel();
+    let (pushes, mut push_rx) = push_channel();
     let response = links
         .attach(node(2), Duration::from_millis(100), request, pushes)
         .await;
@@ -741,7 +747,7 @@ async fn abandoned_attachment_is_detached() {
         response.expect_err("the attach should time out"),
         Error::TimedOut(node(2))
     );
-    assert!(pushed.next().await.is_none());
+    assert!(push_rx.next().await.is_none());
     assert_eq!(events.recv().await.as_deref(), Some("attach "));
     assert_eq!(events.recv().await.as_deref(), Some("detach"));
 }
@@ -865,14 +871,14 @@ async fn frames_respect_limits_and_skip_abandoned_calls() {
         caller.detach(number);
     }
     assert_eq!(pending_grants().as_deref(), Some("6"));
-    let large = Kind::Push(Push {
+    let large_message = Kind::Push(Push {
         push: Some(PushKind::Ended(Ended {
             leader: "x".repeat(5000),
             error: None,
         })),
         ..Push::default()
     });
-    caller.send(large, Credit::NoPermit);
+    caller.send(large_message, Credit::NoPermit);
     let credits = Credits::new(1);
     let credit = Arc::new(credits.try_acquire(&Request::default()).expect("free"));
     caller.send(detach(99), Credit::Call(credit.clone()));

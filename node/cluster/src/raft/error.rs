@@ -5,12 +5,12 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_proto::peer::Failure;
 use roost_proto::peer::failure::Reason;
 use roost_state::storage;
 
-/// Error for a proposal that has no outcome.
+/// Error for a proposal that did not return an outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This replica is not the leader, or lost leadership before the proposal was committed. A
@@ -38,7 +38,7 @@ pub enum ReadError {
         /// The leader's node, if known.
         hint: Option<NodeId>,
     },
-    /// No majority responded within a heartbeat interval.
+    /// A majority did not respond within a heartbeat interval.
     #[error("no response from a majority of the shard's replicas")]
     NoQuorum,
     /// The group has stopped.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_state::storage::memory::MemoryStore;
 
 use super::apply::StateGenerations;
@@ -41,7 +41,8 @@ pub fn raft_values() -> Vec<Vec<u8>> {
 }
 
 /// Tries to decode the bytes as each type of Raft request and response. A valid checksum is
-/// appended, so that the input reaches the decoders. Snapshot rows are also written.
+/// appended, so that the input reaches the decoders. If the input is a snapshot chunk, its rows are
+/// also written to a store.
 ///
 /// # Panics
 /// Panics if a bad checksum is accepted, or if a value does not survive an encode and decode round
@@ -50,9 +51,9 @@ pub fn raft_message(bytes: &[u8]) {
     let mut message = BytesMut::from(bytes);
     message.put_u32(crc32c::crc32c(bytes));
     let flipped_bit = bytes.len() * 5 % (message.len() * 8);
-    let mut corrupt = message.clone();
-    corrupt[flipped_bit / 8] ^= 1 << (flipped_bit % 8);
-    let result = decode_message::<Vote>("message", corrupt.freeze());
+    let mut corrupt_message = message.clone();
+    corrupt_message[flipped_bit / 8] ^= 1 << (flipped_bit % 8);
+    let result = decode_message::<Vote>("message", corrupt_message.freeze());
     assert!(result.is_err(), "a corrupt message was accepted");
 
     let message = message.freeze();
@@ -78,7 +79,7 @@ pub fn raft_messages() -> Vec<Vec<u8>> {
         leader_commit: None,
         entries: entries(),
     };
-    let granted = VoteResponse {
+    let vote_response = VoteResponse {
         vote,
         vote_granted: true,
         last_log_id,
@@ -99,7 +100,7 @@ pub fn raft_messages() -> Vec<Vec<u8>> {
         encode(&AppendResponse::PartialSuccess(last_log_id)),
         encode(&AppendResponse::HigherVote(vote)),
         encode(&VoteRequest { vote, last_log_id }),
-        encode(&granted),
+        encode(&vote_response),
         encode(&chunk),
         encode(&ChunkResponse::Rejected("no room".to_owned())),
     ];
@@ -123,11 +124,11 @@ fn assert_round_trip<T: Codec>(bytes: &Bytes) {
 /// Receives a snapshot that starts with this chunk.
 fn receive_snapshot(chunk: Chunk) {
     let store = Arc::new(MemoryStore::new());
-    let states = StateGenerations::open(store, ShardId(0), ReplicaId(1))
+    let generations = StateGenerations::open(store, ShardId(0), ReplicaId(1))
         .expect("an empty store should open");
-    let mut writer = ChunkWriter::new(states.reserve(), &chunk);
+    let mut writer = ChunkWriter::new(generations.reserve(), &chunk);
     // The chunk may be rejected.
-    let _ = writer.accept(&states, chunk);
+    let _ = writer.accept(&generations, chunk);
 }
 
 fn log_id(index: u64) -> LogId {

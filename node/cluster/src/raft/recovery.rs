@@ -2,8 +2,9 @@
 //!
 //! The new replica has its own id and is the only member of a new group, so no message from the
 //! former members can reach it. All entries in the old replica's log are treated as committed.
-//! Counters that others may have seen then skip ahead ([`Machine::renumber`]). The old replica is
-//! left untouched until the new one is complete, and a single write then swaps them.
+//! Counters whose values may have been seen outside the shard then skip ahead
+//! ([`Machine::renumber`]). The old replica is left untouched until the new one is complete, and a
+//! single write then swaps them.
 //!
 //! A shard that is restored from a backup starts the same way, with an [`Import`] instead of the
 //! old replica.
@@ -13,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::CommittedLeaderId;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_proto::storage::{LocalReplica, ReplicaState};
 use roost_state::shard::{Leap, Machine, Txn};
 use roost_state::storage::keys::{Key, replica_log_range, replica_state_range};
@@ -56,11 +57,11 @@ pub struct Survivor {
 pub async fn recover(survivor: Survivor) -> Result<(), Error> {
     let (store, syncer) = (survivor.store.clone(), survivor.syncer.clone());
     // This removes the leftovers of an incomplete attempt.
-    let old = StateGenerations::open(store.clone(), survivor.shard, survivor.replica)?;
-    let applied = old.progress()?.applied;
+    let old_generations = StateGenerations::open(store.clone(), survivor.shard, survivor.replica)?;
+    let applied = old_generations.progress()?.applied;
     let log = LogStore::open(survivor.replica, store, syncer, 0, applied).await?;
     let log_handle = log.clone();
-    let task = tokio::task::spawn_blocking(move || survivor.replace(&old, &log));
+    let task = tokio::task::spawn_blocking(move || survivor.replace(&old_generations, &log));
     task.await.map_err(|error| Error::Io {
         action: "copying a replica",
         message: error.to_string(),
@@ -69,40 +70,44 @@ pub async fn recover(survivor: Survivor) -> Result<(), Error> {
 }
 
 impl Survivor {
-    fn replace(&self, old: &StateGenerations, log: &LogStore) -> Result<(), Error> {
+    fn replace(&self, old_generations: &StateGenerations, log: &LogStore) -> Result<(), Error> {
         let successor = self.replica.successor();
-        let states = StateGenerations::open(self.store.clone(), self.shard, successor)?;
-        let states = Arc::new(states);
-        let last = self.copy(old, log, &states)?;
-        renumber(&states, &*self.machine, self.leap)?;
+        let generations = StateGenerations::open(self.store.clone(), self.shard, successor)?;
+        let generations = Arc::new(generations);
+        let last = self.copy(old_generations, log, &generations)?;
+        renumber(&generations, &*self.machine, self.leap)?;
         let term = log.vote().leader_id.term.max(last.leader_id.term) + self.leap.distance;
-        let mut batch = single_member_batch(&states, self.shard, self.node, last, term);
+        let mut batch = single_member_batch(&generations, self.shard, self.node, last, term);
         batch.delete_range(Column::Log, replica_log_range(self.replica));
         batch.delete_range(Column::State, replica_state_range(self.replica));
-        let retired = LocalReplica {
+        let retired_row = LocalReplica {
             replica: self.replica.0,
             shard: self.shard.0,
             state: ReplicaState::Retired.into(),
             ..LocalReplica::default()
         };
-        batch.put_row(&Key::Replica(self.replica), &retired);
+        batch.put_row(&Key::Replica(self.replica), &retired_row);
         self.store.write(batch)
     }
 
     /// Copies the state and applies the rest of the log to the copy. Returns the last entry.
     fn copy(
         &self,
-        old: &StateGenerations,
+        old_generations: &StateGenerations,
         log: &LogStore,
-        to: &Arc<StateGenerations>,
+        target: &Arc<StateGenerations>,
     ) -> Result<LogId, Error> {
-        let frozen = old.snapshot()?;
-        let applied = frozen.progress.applied;
+        let source_snapshot = old_generations.snapshot()?;
+        let applied = source_snapshot.progress.applied;
         let mut next = applied.map_or(0, |applied| applied.index + 1);
-        snapshot::copy(frozen, to.home(), to)?;
-        let replica = to.home().replica;
-        let mut applier =
-            Applier::open(replica, to.clone(), self.machine.clone(), Arc::new(|_| ()))?;
+        snapshot::copy(source_snapshot, target.prefix(), target)?;
+        let replica = target.prefix().replica;
+        let mut applier = Applier::open(
+            replica,
+            target.clone(),
+            self.machine.clone(),
+            Arc::new(|_| ()),
+        )?;
         loop {
             let entries = log.read(next.., ENTRIES_BYTES_MAX)?;
             let Some(last) = entries.last() else { break };
@@ -121,7 +126,7 @@ impl Survivor {
 /// that no node is using.
 pub struct Import {
     shard: ShardId,
-    states: StateGenerations,
+    generations: StateGenerations,
     writer: Option<ChunkWriter>,
     /// The last entry in the state, once it is complete.
     last: Option<LogId>,
@@ -135,7 +140,7 @@ impl Import {
     pub fn new(store: Arc<dyn Store>, shard: ShardId, replica: ReplicaId) -> Result<Self, Error> {
         Ok(Self {
             shard,
-            states: StateGenerations::open(store, shard, replica)?,
+            generations: StateGenerations::open(store, shard, replica)?,
             writer: None,
             last: None,
         })
@@ -147,9 +152,9 @@ impl Import {
     /// Fails if the chunk is corrupt or out of order, or on a storage error.
     pub fn accept(&mut self, chunk: Bytes) -> Result<(), Error> {
         let chunk: Chunk = decode_message("snapshot chunk", chunk)?;
-        let new_writer = || ChunkWriter::new(self.states.home(), &chunk);
+        let new_writer = || ChunkWriter::new(self.generations.prefix(), &chunk);
         let writer = self.writer.get_or_insert_with(new_writer);
-        let received = writer.accept(&self.states, chunk)?;
+        let received = writer.accept(&self.generations, chunk)?;
         self.last = received.and_then(|received| received.progress.applied);
         Ok(())
     }
@@ -167,11 +172,11 @@ impl Import {
     ) -> Result<(View, (u64, u64)), Error> {
         let incomplete = || snapshot::corrupt_snapshot("the last chunk is missing");
         let last = self.last.ok_or_else(incomplete)?;
-        let view = self.states.view();
-        renumber(&self.states, machine, leap)?;
+        let view = self.generations.view();
+        renumber(&self.generations, machine, leap)?;
         let term = last.leader_id.term + leap.distance;
-        let batch = single_member_batch(&self.states, self.shard, node, last, term);
-        self.states.write(batch)?;
+        let batch = single_member_batch(&self.generations, self.shard, node, last, term);
+        self.generations.write(batch)?;
         Ok((view, (last.leader_id.term, last.index)))
     }
 }
@@ -180,13 +185,13 @@ impl Import {
 /// of a new group. `term` must be far ahead: session epochs start with the term, and the lost
 /// replicas may have been several terms ahead.
 fn single_member_batch(
-    states: &StateGenerations,
+    generations: &StateGenerations,
     shard: ShardId,
     node: NodeId,
     last: LogId,
     term: u64,
 ) -> Batch {
-    let replica = states.home().replica;
+    let replica = generations.prefix().replica;
     let members = BTreeMap::from([(replica.0, node)]);
     let first = Entry {
         log_id: LogId::new(CommittedLeaderId::new(term, replica.0), last.index + 1),
@@ -197,7 +202,7 @@ fn single_member_batch(
     let row = LocalReplica {
         replica: replica.0,
         shard: shard.0,
-        generation: states.home().generation,
+        generation: generations.prefix().generation,
         state: ReplicaState::Active.into(),
         ..LocalReplica::default()
     };
@@ -205,13 +210,17 @@ fn single_member_batch(
     batch
 }
 
-fn renumber(states: &StateGenerations, machine: &dyn Machine, leap: Leap) -> Result<(), Error> {
+fn renumber(
+    generations: &StateGenerations,
+    machine: &dyn Machine,
+    leap: Leap,
+) -> Result<(), Error> {
     let mut after = None;
     loop {
-        let view = states.view();
-        let mut txn = Txn::new(view.store().as_ref(), view.home());
+        let view = generations.view();
+        let mut txn = Txn::new(view.store().as_ref(), view.prefix());
         after = machine.renumber(&mut txn, leap, after.as_deref())?;
-        states.write(Batch(txn.into_ops()))?;
+        generations.write(Batch(txn.into_ops()))?;
         if after.is_none() {
             return Ok(());
         }

@@ -35,9 +35,9 @@ impl Timing {
 
     /// Derives all timings from the minimum election timeout.
     ///
-    /// Appends wait for a sync on the follower and are retried after half of `election_min`. If
-    /// that is five round trips, it leaves time for the sync and for queueing. A sync counts as
-    /// stalled once it takes as long as followers wait for their leader.
+    /// Appends wait for a sync on the follower and are retried after half of `election_min`. An
+    /// `election_min` of five round trips leaves time for the sync and for queueing. A sync counts
+    /// as stalled once it takes as long as followers wait for their leader.
     #[must_use]
     pub fn for_elections(election_min: Duration) -> Self {
         let election_max = election_min * 3 / 2;

@@ -2,13 +2,14 @@
 //! snapshots of all other shards.
 //!
 //! An outbox row is deleted at its source after its destination has applied it. If the destination
-//! were frozen before that and the source after it, the row would be in neither snapshot. A backup
-//! snapshot therefore has two phases. First, all leaders stop trimming their outboxes. Only then
-//! does each one freeze its state and resume trimming. Any row missing from a source's snapshot was
-//! therefore applied before any state was frozen. Messages keep flowing throughout.
+//! were frozen before applying the row and the source after deleting it, the row would be in
+//! neither snapshot. A backup snapshot therefore has two phases. First, all leaders stop trimming
+//! their outboxes. Only then does each one freeze its state and resume trimming. Any row missing
+//! from a source's snapshot was therefore applied before any state was frozen. Messages keep
+//! flowing throughout.
 //!
-//! All of this is held in the leader's memory. If another leader may have trimmed between the
-//! phases, the snapshot fails and the backup starts over.
+//! The phase is tracked only in the leader's memory. If another leader may have trimmed the outbox
+//! between the phases, the snapshot fails and the backup starts over.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::peer::{PrepareBackup, PrepareBackupResponse, ReadSnapshotChunk, SnapshotChunk};
 use tokio::time::{Instant, sleep_until};
 
@@ -46,7 +47,8 @@ enum SnapshotPhase {
 struct Frozen {
     /// `None` after the last chunk, or once the snapshot has expired.
     export: Option<Export>,
-    /// Number of chunks read so far. The last one is retained in case its response is lost.
+    /// Number of chunks read so far. The last chunk is retained in case the response that carried
+    /// it is lost.
     chunks_read: u32,
     last_chunk: Bytes,
 }
@@ -54,8 +56,8 @@ struct Frozen {
 impl BackupSnapshots {
     fn get(&self, id: u64) -> Option<SnapshotPhase> {
         let snapshots = self.0.lock();
-        let found = snapshots.iter().find(|(other_id, _)| *other_id == id);
-        found.map(|(_, phase)| phase.clone())
+        let entry = snapshots.iter().find(|(other_id, _)| *other_id == id);
+        entry.map(|(_, phase)| phase.clone())
     }
 
     fn set(&self, id: u64, phase: SnapshotPhase) {
@@ -124,16 +126,16 @@ impl Replica {
         if !is_held || export.leader() != Some((term, self.id)) {
             return Ok(false);
         }
-        let expires = export.expires_at();
+        let expires_at = export.expires_at();
         let frozen = Arc::new(Mutex::new(Frozen {
             export: Some(export),
             chunks_read: 0,
             last_chunk: Bytes::new(),
         }));
-        let (stop, weak) = (self.stop.clone(), Arc::downgrade(&frozen));
+        let (stop, weak_snapshot) = (self.stop.clone(), Arc::downgrade(&frozen));
         tokio::spawn(async move {
-            stop.run_until_cancelled(sleep_until(expires)).await;
-            if let Some(frozen) = weak.upgrade() {
+            stop.run_until_cancelled(sleep_until(expires_at)).await;
+            if let Some(frozen) = weak_snapshot.upgrade() {
                 frozen.lock().export = None;
             }
         });
@@ -244,9 +246,14 @@ mod tests {
             chunk(&replica, 0).expect("a retry after a lost response must succeed"),
             first
         );
-        let exported = ExportedRows::decode(first).expect("a chunk");
-        let contains = |name: &[u8]| exported.rows.iter().any(|(key, _)| key.ends_with(name));
-        assert!(exported.is_last && contains(b"alice\0") && !contains(b"bob\0"));
+        let exported_rows = ExportedRows::decode(first).expect("a chunk");
+        let contains = |name: &[u8]| {
+            exported_rows
+                .rows
+                .iter()
+                .any(|(key, _)| key.ends_with(name))
+        };
+        assert!(exported_rows.is_last && contains(b"alice\0") && !contains(b"bob\0"));
         assert!(chunk(&replica, 1).expect("end of the snapshot").is_empty());
     }
 

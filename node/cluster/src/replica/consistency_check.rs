@@ -2,23 +2,23 @@
 //! replica that has applied the log differently or has lost an entire row.
 //!
 //! The shards are checked in turn. The leader proposes `CheckConsistency`; every replica snapshots
-//! its state after that entry, scans it at a low rate, and queries the others for their checksums.
-//! A replica stops as corrupt, and is replaced, only if all others agree against it, so at most one
-//! does. The others count only if all replicas matched in the previous check. Otherwise one may be
-//! a copy of the other, or both may have run the same buggy version, and the outvoted replica may
-//! be the only correct one.
+//! its state after that entry, scans the snapshot at a low rate, and queries the other replicas for
+//! their checksums. A replica is marked corrupt and replaced only if all other replicas agree with
+//! each other but not with it, so at most one replica is replaced. Their agreement counts only if
+//! all replicas matched in the previous check. Otherwise one of them may be a copy of another, or
+//! they may have run the same buggy version, and the outvoted replica may be the only correct one.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use roost_base::limits::ByteThrottle;
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::rate_limits::ByteThrottle;
 use roost_proto::peer::{Checksum, ReadChecksum, Request, request, response};
 use roost_proto::storage::{CheckConsistency, command};
-use roost_state::storage::keys::Home;
+use roost_state::storage::keys::StatePrefix;
 use tokio::time::{Instant, sleep};
 
 use super::{Error, Replica, Replicas};
@@ -28,7 +28,7 @@ use crate::raft::Export;
 /// Interval between polls for snapshots to check, and between queries to the other replicas.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// States are scanned at `raft.snapshot_bytes_per_second` divided by this value.
+/// Snapshots are scanned at `raft.snapshot_bytes_per_second` divided by this value.
 const RATE_DIVISOR: u64 = 4;
 
 /// The checksums of one replica.
@@ -36,36 +36,39 @@ const RATE_DIVISOR: u64 = 4;
 pub(super) struct Checksums {
     latest: Mutex<Checksum>,
     /// The state's generation, if it matched all other replicas in the last conclusive check.
-    matched_generation: Mutex<Option<Home>>,
-    /// Held while a state is being scanned.
+    matched_generation: Mutex<Option<StatePrefix>>,
+    /// Held while a snapshot is being scanned.
     scan_lock: tokio::sync::Mutex<()>,
 }
 
-/// The result of comparing a replica's checksum with those of the others.
+/// The result of comparing a replica's checksum with those of the other replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Match,
-    /// Some replica has no checksum for this entry, and the others agree.
+    /// At least one replica has no checksum for this entry, and all available checksums match.
     Incomplete,
     /// The replicas differ, and this one may be correct.
     Mismatch,
-    /// All other replicas (at least two) agree against this one.
+    /// All other replicas (at least two) agree with each other but not with this one.
     Outvoted,
 }
 
-fn compute_verdict(own: Checksum, others: &[Option<Checksum>]) -> Verdict {
-    let comparable = others.iter().flatten();
+fn compute_verdict(local_checksum: Checksum, peer_checksums: &[Option<Checksum>]) -> Verdict {
+    let comparable = peer_checksums.iter().flatten();
     let comparable: Vec<_> = comparable
-        .filter(|other| other.index == own.index)
+        .filter(|other| other.index == local_checksum.index)
         .collect();
-    let is_complete = comparable.len() == others.len();
+    let is_complete = comparable.len() == peer_checksums.len();
     let is_same = |a: &Checksum, b: &Checksum| (a.rows, a.checksum) == (b.rows, b.checksum);
     let all_agree_with = |first| {
         comparable
             .iter()
-            .all(|it| it.was_equal && is_same(it, first))
+            .all(|checksum| checksum.matched_last_check && is_same(checksum, first))
     };
-    match comparable.iter().find(|other| !is_same(other, &own)) {
+    match comparable
+        .iter()
+        .find(|other| !is_same(other, &local_checksum))
+    {
         None if is_complete => Verdict::Match,
         None => Verdict::Incomplete,
         Some(first) if is_complete && comparable.len() > 1 && all_agree_with(first) => {
@@ -76,17 +79,18 @@ fn compute_verdict(own: Checksum, others: &[Option<Checksum>]) -> Verdict {
 }
 
 impl Replicas {
-    /// Starts the checks of the shards that this node leads, and participates in those of all its
-    /// replicas. Never returns.
+    /// Starts consistency checks for the shards that this node leads, and takes part in the checks
+    /// of all shards that it hosts. Never returns.
     pub async fn run_consistency_checks(self: Arc<Self>) {
         let (throttle, mut last_turn) = (Arc::new(ByteThrottle::new(1)), None);
         loop {
             sleep(POLL_INTERVAL).await;
             let settings = self.context.settings();
             throttle.set_rate(settings.raft.snapshot_bytes_per_second / RATE_DIVISOR);
-            let due = self.due_shards(settings.raft.consistency_check_interval_ms, &mut last_turn);
-            let led = due.into_iter().filter_map(|shard| self.get(shard));
-            for replica in led.filter(|replica| replica.is_serving()) {
+            let due_shards =
+                self.due_shards(settings.raft.consistency_check_interval_ms, &mut last_turn);
+            let due_replicas = due_shards.into_iter().filter_map(|shard| self.get(shard));
+            for replica in due_replicas.filter(|replica| replica.is_serving()) {
                 self.context.spawn(async move {
                     if let Err(error) = replica.propose(command::Command::CheckConsistency(CheckConsistency {})).await {
                         tracing::debug!(shard = %replica.shard, %error, "consistency check postponed until the shard's next turn");
@@ -106,7 +110,7 @@ impl Replicas {
     }
 
     /// Returns the shards whose turn has started since the last call. Turns follow the wall clock,
-    /// so leader changes and restarts skip none.
+    /// so no shard is skipped after a leader change or restart.
     fn due_shards(&self, round_ms: u64, last_turn: &mut Option<u64>) -> Vec<ShardId> {
         let shards = u64::from(self.context.placements.borrow().shards);
         let turns = shards + 1;
@@ -114,12 +118,12 @@ impl Replicas {
         let (Some(last), Some(turn)) = (std::mem::replace(last_turn, turn), turn) else {
             return Vec::new();
         };
-        let started = (last + 1..=turn).take(turns as usize);
+        let started_turns = (last + 1..=turn).take(turns as usize);
         let shard = |turn: u64| match turn % turns {
             number if number == shards => ShardId::META,
             number => ShardId(number as u32),
         };
-        started.map(shard).collect()
+        started_turns.map(shard).collect()
     }
 
     /// Returns a replica's latest checksum.
@@ -132,14 +136,17 @@ impl Replicas {
     }
 
     async fn run_check(&self, replica: &Replica, export: Export, throttle: &ByteThrottle) {
-        let (deadline, home) = (export.expires_at(), export.home());
+        let (deadline, prefix) = (export.expires_at(), export.prefix());
         let verdict = match replica.compute_checksum(export, throttle).await {
-            Some(own) => self.compare_with_peers(replica, own, deadline).await,
+            Some(local_checksum) => {
+                self.compare_with_peers(replica, local_checksum, deadline)
+                    .await
+            }
             None => Verdict::Incomplete,
         };
         if verdict != Verdict::Incomplete {
             *replica.checksums.matched_generation.lock() =
-                (verdict == Verdict::Match).then_some(home);
+                (verdict == Verdict::Match).then_some(prefix);
         }
         let shard = replica.shard;
         match verdict {
@@ -163,17 +170,21 @@ impl Replicas {
     async fn compare_with_peers(
         &self,
         replica: &Replica,
-        own: Checksum,
+        local_checksum: Checksum,
         deadline: Instant,
     ) -> Verdict {
         loop {
             let members = replica.group.state().current().members;
-            let others = members.into_iter().filter(|(id, _)| *id != replica.id);
-            let others = join_all(others.map(|(id, node)| self.query_checksum(id, node))).await;
-            let is_ready = |other: &Option<Checksum>| other.is_some_and(|it| it.index >= own.index);
-            let should_stop = Instant::now() >= deadline || *replica.checksums.latest.lock() != own;
-            if should_stop || others.iter().all(is_ready) {
-                return compute_verdict(own, &others);
+            let peer_checksums = members.into_iter().filter(|(id, _)| *id != replica.id);
+            let peer_checksums =
+                join_all(peer_checksums.map(|(id, node)| self.query_checksum(id, node))).await;
+            let is_ready = |other: &Option<Checksum>| {
+                other.is_some_and(|checksum| checksum.index >= local_checksum.index)
+            };
+            let should_stop =
+                Instant::now() >= deadline || *replica.checksums.latest.lock() != local_checksum;
+            if should_stop || peer_checksums.iter().all(is_ready) {
+                return compute_verdict(local_checksum, &peer_checksums);
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -194,15 +205,16 @@ impl Replicas {
         }
     }
 
-    /// Whether it is safe to replace an outvoted replica. During an upgrade the others may share a
-    /// bug in their version, and a new replica is merely a copy of the leader.
+    /// Whether it is safe to replace an outvoted replica. During an upgrade, the other replicas may
+    /// all run a version with the same bug, and a new replica is merely a copy of the leader.
     fn can_replace(&self, replica: &Replica) -> bool {
-        let (placement, own) = (self.context.placement(), &self.context.record);
+        let (placement, local_record) = (self.context.placement(), &self.context.record);
         let members = replica.group.state().current().members;
         let has_same_version = members.values().all(|node| {
             let other = placement.nodes().get(node);
-            other.is_some_and(|it| {
-                it.version == own.version && it.feature_level == own.feature_level
+            other.is_some_and(|record| {
+                record.version == local_record.version
+                    && record.feature_level == local_record.feature_level
             })
         });
         has_same_version && placement.move_of(replica.shard).is_none()
@@ -218,20 +230,20 @@ impl Replica {
         throttle: &ByteThrottle,
     ) -> Option<Checksum> {
         let _guard = self.checksums.scan_lock.try_lock().ok()?;
-        let (started, expires) = (Instant::now(), export.expires_at());
+        let (started, expires_at) = (Instant::now(), export.expires_at());
         // A state that is too large for the rate limit is scanned at full speed during the second
         // half of the snapshot's lifetime.
-        let unthrottled_from = started + expires.saturating_duration_since(started) / 2;
+        let unthrottled_from = started + expires_at.saturating_duration_since(started) / 2;
         let on_error = |error| self.handle_read_error(error);
         while let Some(bytes) = export.skip_chunk().map_err(on_error).ok()? {
             match Instant::now() {
                 now if now < unthrottled_from => throttle.wait(bytes as usize).await,
-                now if now < expires => tokio::task::yield_now().await,
+                now if now < expires_at => tokio::task::yield_now().await,
                 _ => return None,
             }
         }
         let checksum = Checksum {
-            was_equal: *self.checksums.matched_generation.lock() == Some(export.home()),
+            matched_last_check: *self.checksums.matched_generation.lock() == Some(export.prefix()),
             ..export.checksum()
         };
         *self.checksums.latest.lock() = checksum;
@@ -243,21 +255,22 @@ impl Replica {
 mod tests {
     use super::*;
 
-    /// Returns the verdicts of all replicas, given one character per checksum. A dot is no
-    /// checksum, a digit is a checksum for another entry, and an uppercase letter is a new copy.
+    /// Returns the verdicts of all replicas, given one character per replica. A letter is a
+    /// checksum, a dot is a missing checksum, a digit is a checksum for another entry, and an
+    /// uppercase letter marks a newly copied replica.
     fn verdicts(replicas: &str) -> Vec<Verdict> {
         let checksum = |symbol: char| {
             (symbol != '.').then(|| Checksum {
                 index: symbol.to_digit(10).unwrap_or(10).into(),
                 rows: 1,
                 checksum: symbol.to_ascii_lowercase().into(),
-                was_equal: !symbol.is_ascii_uppercase(),
+                matched_last_check: !symbol.is_ascii_uppercase(),
             })
         };
         let all: Vec<_> = replicas.chars().map(checksum).collect();
         let verdict = |at: usize| {
-            let mut others = all.clone();
-            Some(compute_verdict(others.remove(at)?, &others))
+            let mut peer_checksums = all.clone();
+            Some(compute_verdict(peer_checksums.remove(at)?, &peer_checksums))
         };
         (0..all.len()).filter_map(verdict).collect()
     }
@@ -272,7 +285,10 @@ mod tests {
         assert_eq!(verdicts("aab"), [Mismatch, Mismatch, Outvoted]);
         for replicas in ["ab", "ab.", "abc", "aaabb", "aab..", "aAb"] {
             let all = verdicts(replicas);
-            assert!(all.iter().all(|it| *it == Mismatch), "{replicas}: {all:?}");
+            assert!(
+                all.iter().all(|verdict| *verdict == Mismatch),
+                "{replicas}: {all:?}"
+            );
         }
     }
 }

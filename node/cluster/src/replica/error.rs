@@ -1,11 +1,11 @@
 //! Replica errors.
 
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_proto::peer::Failure;
 use roost_proto::peer::failure::Reason;
 
 /// The reason that a replica did not complete a request. The caller may retry with the same ids.
-/// Only after [`Error::Internal`] may the retry fail for the same reason.
+/// All errors except [`Error::Internal`] are transient.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// Another replica leads the shard, or no replica does.

@@ -1,15 +1,15 @@
 //! Jobs that call services outside the cluster. The leader dispatches them when they are due, and
 //! workers in higher layers run them.
 
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::storage::{Job, JobId, job};
 use tokio::sync::mpsc;
 
 /// Maximum number of jobs queued for one service's worker, across all shards that this node leads.
 /// Further jobs remain in their shards' timers.
 const QUEUED_JOBS_MAX: usize = 32;
-/// Number of queues: the SMS provider, the push services by number, webhooks, and webhooks whose
-/// last call failed.
+/// Number of queues. In order: one for the SMS provider, one per push service (by enum value), one
+/// for webhooks, and one for webhooks whose last call failed.
 const SERVICE_COUNT: usize = 7;
 
 /// A due job. It remains scheduled until a `FinishJob` command for it is applied.
@@ -23,7 +23,7 @@ pub struct ExternalJob {
     pub job: Job,
 }
 
-/// One queue per service, so that an outage of one does not delay the others.
+/// One queue per service, so that an outage of one service does not delay the others.
 #[derive(Clone, Debug)]
 pub struct JobQueues([mpsc::Sender<ExternalJob>; SERVICE_COUNT]);
 
@@ -49,7 +49,8 @@ impl JobQueues {
                 self.0.get(usize::try_from(service).ok()?)
             }
             Some(job::Job::CallWebhook(_)) if job.failures == 0 => self.0.get(SERVICE_COUNT - 2),
-            // Otherwise unresponsive webhooks would repeatedly occupy all of the worker's slots.
+            // Failing webhooks get a separate queue; otherwise unresponsive ones would repeatedly
+            // occupy all of the worker's slots.
             Some(job::Job::CallWebhook(_)) => self.0.last(),
             _ => None,
         }

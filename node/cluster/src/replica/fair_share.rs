@@ -1,11 +1,11 @@
 //! Tracks each user's pending proposals on a shard's leader, so that a flooding user leaves
-//! capacity for the others.
+//! capacity for other users.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use roost_base::limits::FairShare;
+use roost_base::rate_limits::FairShare;
 
 /// Usage of each user with tracked proposals. There are never more users than proposals.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ struct Usage {
     bytes: u64,
 }
 
-/// One proposal's part of its user's share. Released on drop.
+/// The portion of a user's share that one proposal occupies. Released on drop.
 #[derive(Debug)]
 pub(super) struct SharePermit {
     users: Arc<Mutex<HashMap<u64, Usage>>>,
@@ -32,8 +32,8 @@ impl UserShares {
         self.0.lock().is_empty()
     }
 
-    /// Charges one more proposal to a user. Returns `None` if the user would then hold more than
-    /// remains free for the others.
+    /// Charges one more proposal to a user. Returns `None` if the user would then hold more
+    /// capacity than remains free for other users.
     pub(super) fn try_acquire(
         &self,
         user: u64,
@@ -46,11 +46,11 @@ impl UserShares {
         if !commands.allows(usage.commands, 1) || !total_bytes.allows(usage.bytes, bytes) {
             return None;
         }
-        let updated = Usage {
+        let new_usage = Usage {
             commands: usage.commands + 1,
             bytes: usage.bytes + bytes,
         };
-        users.insert(user, updated);
+        users.insert(user, new_usage);
         Some(SharePermit {
             users: Arc::clone(&self.0),
             user,

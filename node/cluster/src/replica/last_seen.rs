@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use roost_base::types::{DeviceId, UserId};
+use roost_base::ids::{DeviceId, UserId};
 use roost_proto::storage::{Device, TouchDevice, command};
 
 use super::reads::DeviceLookup;
@@ -21,7 +21,7 @@ const PENDING_DEVICES_MAX: usize = 4096;
 /// Maximum number of pending logins recorded per round.
 const LOGINS_MAX: usize = 256;
 /// Number of users whose attachments are scanned per round.
-const PAGE_USERS: usize = 64;
+const USERS_PER_PAGE: usize = 64;
 
 /// Tracks devices that have connected but are not recorded yet.
 #[derive(Default)]
@@ -33,7 +33,7 @@ struct State {
     /// The day of the last complete attachment scan, in days since the Unix epoch.
     scanned_day: u64,
     /// The last user covered by today's scan.
-    after: Option<UserId>,
+    last_scanned_user: Option<UserId>,
 }
 
 impl LastSeenTracker {
@@ -74,8 +74,8 @@ impl LastSeenTracker {
         if state.scanned_day != today {
             let page = replica
                 .delivery
-                .attached_devices(state.after.as_ref(), PAGE_USERS);
-            state.after = page.last().map(|(user, _)| user.clone());
+                .attached_devices(state.last_scanned_user.as_ref(), USERS_PER_PAGE);
+            state.last_scanned_user = page.last().map(|(user, _)| user.clone());
             if page.is_empty() {
                 state.scanned_day = today;
             }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use roost_base::types::{NodeId, ReplicaId};
+use roost_base::ids::{NodeId, ReplicaId};
 use roost_proto::peer::{Request, TransferLeader, request, response};
 
 use super::{Error, Replica};
@@ -47,9 +47,9 @@ impl Replica {
         let pause_max = self.group.leader_transfer_timeout();
         self.proposer.set_paused(true);
         let transfer = self.transfer_while_paused(peers, node, target, pause_max);
-        let transferred = tokio::time::timeout(pause_max, transfer).await;
+        let result = tokio::time::timeout(pause_max, transfer).await;
         self.proposer.set_paused(false);
-        transferred.unwrap_or(Err(Error::Unknown))
+        result.unwrap_or(Err(Error::Unknown))
     }
 
     async fn transfer_while_paused(
@@ -77,10 +77,12 @@ impl Replica {
         ) {
             return Err(Error::Unknown);
         }
-        let mut lead = self.group.leader_info();
-        let transferred = lead.wait_for(|lead| lead.role != Role::Leader && lead.leader.is_some());
+        let mut leader_info = self.group.leader_info();
+        let new_leader = leader_info.wait_for(|leader_info| {
+            leader_info.role != Role::Leader && leader_info.leader.is_some()
+        });
         // An error means that the group was dropped, which cannot happen while this replica exists.
-        drop(transferred.await);
+        drop(new_leader.await);
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
 use roost_base::failure_detector::QUORUM_SILENCE_MAX;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use tokio::sync::watch;
 
 use super::clock::Time;
@@ -27,13 +27,13 @@ impl Replica {
         // Call `silence` before `borrow`: both borrow the same watch, and nested borrows can
         // deadlock.
         let has_quorum = self.group.silence() <= QUORUM_SILENCE_MAX;
-        let lead = self.group.leader_info();
-        let lead = lead.borrow();
-        lead.role == Role::Leader
+        let leader_info = self.group.leader_info();
+        let leader_info = leader_info.borrow();
+        leader_info.role == Role::Leader
             && self.corruption.lock().is_none()
-            && lead.applied_own_term
+            && leader_info.applied_own_term
             && !*self.disk_stalled.borrow()
-            && (failpoints::on(Failpoint::StaleReads) || lead.has_quorum_ack && has_quorum)
+            && (failpoints::on(Failpoint::StaleReads) || leader_info.has_quorum_ack && has_quorum)
     }
 
     /// Runs leader-only `work`, but aborts it if the node's disk stalls. Nothing can be committed
@@ -53,28 +53,32 @@ impl Replica {
         }
     }
 
-    /// Handles gaining and losing leadership. All pending work is stored in rows, so a new leader
-    /// starts by scanning them.
+    /// Handles gaining and losing leadership. All pending work is stored in the shard's state, so a
+    /// new leader starts by scanning for it.
     pub(super) async fn watch_leadership(&self) {
-        let mut lead = self.group.leader_info();
+        let mut leader_info = self.group.leader_info();
         let mut disk_stalled = self.disk_stalled.clone();
         let mut leader_term = None;
         loop {
             let stalled = *disk_stalled.borrow_and_update();
             let (term, is_leader, leader) = {
-                let lead = lead.borrow_and_update();
-                let is_leader = lead.role == Role::Leader && lead.applied_own_term;
+                let leader_info = leader_info.borrow_and_update();
+                let is_leader = leader_info.role == Role::Leader && leader_info.applied_own_term;
                 // A stopped replica would report the last leader forever.
-                let is_current = lead.role != Role::Stopped && !stalled;
-                let leader = lead.leader.filter(|_| is_current).map(|(_, node)| node);
-                (lead.term, is_leader && !stalled, leader)
+                let is_current = leader_info.role != Role::Stopped && !stalled;
+                let leader = leader_info
+                    .leader
+                    .filter(|_| is_current)
+                    .map(|(_, node)| node);
+                (leader_info.term, is_leader && !stalled, leader)
             };
             self.leader.send_if_modified(|current| {
                 let modified = *current != leader;
                 *current = leader;
                 modified
             });
-            // A session may have attached in a term that began and ended since the last check.
+            // Also close attachments if the term changed: a session may have attached in a term
+            // that began and ended since the last check.
             if !is_leader || leader_term.is_some_and(|previous| previous != term) {
                 self.delivery.close_all(leader);
                 leader_term = None;
@@ -84,7 +88,7 @@ impl Replica {
                 self.begin_term(term);
             }
             tokio::select! {
-                changed = lead.changed() => if changed.is_err() { return },
+                changed = leader_info.changed() => if changed.is_err() { return },
                 Ok(()) = disk_stalled.changed() => {}
             }
         }
@@ -117,8 +121,8 @@ impl Replica {
         tracing::info!(shard = %self.shard, term, "became leader");
     }
 
-    /// Checks that this replica may accept new messages: it is the leader, its time has settled,
-    /// and both it and a majority have disk space.
+    /// Checks that this replica may accept new messages: it is the leader, its clock has settled,
+    /// and both its node and a majority of the voters have disk space.
     pub(super) fn check_accepts_messages(&self) -> Result<(), Error> {
         self.leader_term()?;
         if (self.disk_low)() || !self.majority_has_disk_space() {
@@ -131,24 +135,24 @@ impl Replica {
     /// rejected, so that the full disks only have to store acks and expirations.
     pub(super) fn majority_has_disk_space(&self) -> bool {
         let nodes = self.group.leader_info().borrow().voting_nodes();
-        let full = nodes
+        let low_disk_nodes = nodes
             .iter()
             .filter(|node| self.peer_health.is_disk_low(**node));
-        2 * full.count() < nodes.len()
+        2 * low_disk_nodes.count() < nodes.len()
     }
 
     /// Returns [`Error::NotLeader`] until civil time has matched the wall clock, so that the router
     /// retries time-dependent requests.
     pub(super) fn check_clock_settled(&self) -> Result<(), Error> {
-        let settled = self.clock.is_settled();
-        settled.then_some(()).ok_or_else(|| self.not_leader())
+        let is_settled = self.clock.is_settled();
+        is_settled.then_some(()).ok_or_else(|| self.not_leader())
     }
 
     pub(super) fn leader_term(&self) -> Result<u64, Error> {
         let term = {
-            let lead = self.group.leader_info();
-            let lead = lead.borrow();
-            (lead.role == Role::Leader).then_some(lead.term)
+            let leader_info = self.group.leader_info();
+            let leader_info = leader_info.borrow();
+            (leader_info.role == Role::Leader).then_some(leader_info.term)
         };
         term.ok_or_else(|| self.not_leader())
     }

@@ -43,7 +43,7 @@ pub(super) async fn run(replica: &Replica) {
         }
         let now = Instant::now();
         if now >= catch_up_at {
-            // Half a tick early, because the fourth tick may fire slightly ahead of time.
+            // Schedule half a tick early, because the fourth tick may fire slightly ahead of time.
             catch_up_at = now + CATCH_UP_INTERVAL - POLL_INTERVAL / 2;
             if let Err(error) = replica.group().catch_up().await {
                 tracing::error!(shard = %replica.shard(), %error, "failed to purge the log");
@@ -71,25 +71,30 @@ pub(super) async fn run(replica: &Replica) {
 }
 
 async fn expire(replica: &Replica) -> Result<(), Error> {
-    let mut previous = Vec::new();
+    let mut previous_users = Vec::new();
     for _ in 0..ROUNDS_MAX {
-        let due = super::reader(&replica.view())
+        let due_users = super::reader(&replica.view())
             .due_expiries(replica.clock.now_ms(), USERS_MAX)
             .map_err(|error| replica.handle_read_error(error))?;
-        // Stop if the last command left the same users due, because the next one would too.
-        if due.is_empty() || due == previous {
+        // Stop if the same users are still due after the last command, because repeating it would
+        // make no progress.
+        if due_users.is_empty() || due_users == previous_users {
             break;
         }
-        let users = due.iter().map(ToString::to_string).collect();
+        let users = due_users.iter().map(ToString::to_string).collect();
         let expire = command::Command::Expire(Expire { users });
         let outcome = replica.propose(expire).await?;
-        previous = if has_more(&outcome) { Vec::new() } else { due };
+        previous_users = if has_more(&outcome) {
+            Vec::new()
+        } else {
+            due_users
+        };
     }
     Ok(())
 }
 
 /// Resumes deletion for each user with entries to delete. A user who is blocked by a full outbox is
-/// retried in the next round, without holding up the others.
+/// retried in the next round, without holding up other users.
 async fn trim(replica: &Replica) -> Result<(), Error> {
     let mut after = None;
     for _ in 0..ROUNDS_MAX {

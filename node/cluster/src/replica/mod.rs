@@ -4,8 +4,6 @@
 //! requests from the router and from other nodes. This module sends no requests to other shards;
 //! the router does that.
 
-#[cfg(test)]
-mod account_tests;
 mod backup_snapshot;
 pub mod clock;
 mod consistency_check;
@@ -13,18 +11,18 @@ mod delivery;
 mod error;
 mod external_job;
 mod fair_share;
-#[cfg(test)]
-mod feature_level_tests;
 mod global_rate_limit;
 mod last_seen;
 mod leader_transfer;
 mod leadership;
-#[cfg(test)]
-mod leadership_tests;
 mod linger;
+#[cfg(test)]
+mod login_and_timer_tests;
 mod maintenance;
 mod outbox_signals;
 pub mod proposal;
+#[cfg(test)]
+mod proposal_rejection_tests;
 mod proposer;
 mod push_scanner;
 mod read_barrier;
@@ -32,6 +30,8 @@ mod readiness;
 mod reads;
 mod recovery;
 mod registry;
+#[cfg(test)]
+mod stalled_disk_tests;
 mod status;
 mod timers;
 
@@ -54,11 +54,11 @@ use push_scanner::PushScanner;
 use read_barrier::ReadBarrier;
 use reads::DeviceLookup;
 pub use registry::{Replicas, limits};
-use roost_base::admission::Reveals;
+use roost_base::admission_policy::Reveals;
 use roost_base::auth::ClusterSecret;
-use roost_base::limits::KeyedRateLimiter;
-use roost_base::types::{NodeId, ReplicaId, ShardId, UserId};
-use roost_base::{admission, versions};
+use roost_base::ids::{NodeId, ReplicaId, ShardId, UserId};
+use roost_base::rate_limits::KeyedRateLimiter;
+use roost_base::{admission_policy, versions};
 use roost_proto::peer::{
     AttachRequest, AttachResponse, EphemeralResponse, MediaFound, NoAccount, ShardResponse,
     shard_request, shard_response,
@@ -81,7 +81,7 @@ pub struct Replica {
     barrier: ReadBarrier,
     delivery: Arc<Delivery>,
     clock: Arc<ShardClock>,
-    /// From this node's settings. Only the leader's value takes effect.
+    /// The dedup window from this node's settings. Only the leader's value takes effect.
     dedup_window_ms: u64,
     outbox: Arc<OutboxSignals>,
     /// Wakes the maintenance task when there are entries to delete.
@@ -248,7 +248,7 @@ impl Replica {
     }
 
     async fn dispatch(&self, request: shard_request::Request) -> Result<ShardResponse, Error> {
-        let revealed_user = match admission::query(&request).reveals {
+        let revealed_user = match admission_policy::query(&request).reveals {
             Reveals::Account(user) => Some(user.to_owned()),
             Reveals::Nothing | Reveals::Accounts(_) => None,
         };
@@ -358,7 +358,7 @@ impl Replica {
         if proposal.sends {
             self.check_accepts_messages()?;
         }
-        // Otherwise a new cluster's first commands would be dated 1970.
+        // Without this check, a new cluster's first commands would have timestamps in 1970.
         if proposal.needs_time {
             self.check_clock_settled()?;
         }
@@ -386,12 +386,12 @@ impl Replica {
             UserId::parse(&request.user).map_err(|error| Error::Internal(error.to_string()))?;
         let (row, device) = match self.device(&request.user, request.device)? {
             DeviceLookup::Found(row, device) => (row, device),
-            record => return Ok(rejected(record.rejection())),
+            lookup => return Ok(rejected_response(lookup.rejection())),
         };
         let mut request = request;
         if let Some(cursor) = &mut request.cursor {
             if cursor.incarnation != row.incarnation || cursor.seq >= row.next_seq {
-                return Ok(rejected(rejection(
+                return Ok(rejected_response(rejection(
                     Code::BadCursor,
                     "the cursor does not belong to this queue; reconnect without a cursor",
                 )));
@@ -405,7 +405,7 @@ impl Replica {
             (None, None) => latest_revision,
         };
         let link = target.link;
-        let attached = self.delivery.attach(user, &request, receipts_after, target);
+        let attach_result = self.delivery.attach(user, &request, receipts_after, target);
         // Check again: leadership may have been lost, or the user's devices may have changed, just
         // before the attachment was registered.
         if !self.is_serving() {
@@ -414,13 +414,13 @@ impl Replica {
         }
         let row = match self.device(&request.user, request.device)? {
             DeviceLookup::Found(row, _) => row,
-            record => {
+            lookup => {
                 self.delivery.detach(link, request.attachment);
-                return Ok(rejected(record.rejection()));
+                return Ok(rejected_response(lookup.rejection()));
             }
         };
         Ok(AttachResponse {
-            error: attached.err(),
+            error: attach_result.err(),
             cursor: request.cursor,
             receipts_after,
             has_other_devices: row.devices.len() > 1,
@@ -435,7 +435,7 @@ impl Replica {
     }
 
     /// Performs the side effects of applied commands. A follower has no attachments and wakes no
-    /// tasks: the next leader finds the pending work in its rows.
+    /// tasks: the next leader finds the pending work in the shard's state.
     pub fn apply_effects(&self, effects: Effects) {
         let receipt_users = effects.receipts.iter().map(|(user, _)| user);
         self.delivery
@@ -452,13 +452,13 @@ impl Replica {
             }
             let is_offline =
                 |(user, device): &(UserId, _)| !self.delivery.is_attached(user, *device);
-            let offline: Vec<_> = effects
+            let offline_devices: Vec<_> = effects
                 .push_candidates
                 .iter()
                 .filter(|device| is_offline(device))
                 .collect();
-            if effects.has_external_job || !offline.is_empty() {
-                self.push_scanner.add(offline.into_iter().cloned());
+            if effects.has_external_job || !offline_devices.is_empty() {
+                self.push_scanner.add(offline_devices.into_iter().cloned());
                 self.job_added.notify_one();
             }
             status::record_effect_metrics(&effects);
@@ -485,7 +485,7 @@ impl Replica {
         self.corruption.lock().clone()
     }
 
-    /// Closes the attachments, then stops the replica's tasks, then its group.
+    /// Closes the attachments, then stops the replica's tasks, and finally stops its Raft group.
     pub async fn stop(&self) {
         self.delivery.close();
         self.stop.cancel();
@@ -496,10 +496,10 @@ impl Replica {
 /// Returns a reader for the rows of a view.
 #[must_use]
 pub fn reader(view: &View) -> Reader<'_> {
-    Reader::new(view.store().as_ref(), view.home())
+    Reader::new(view.store().as_ref(), view.prefix())
 }
 
-fn rejected(error: v1::Error) -> AttachResponse {
+fn rejected_response(error: v1::Error) -> AttachResponse {
     AttachResponse {
         error: Some(error),
         ..AttachResponse::default()

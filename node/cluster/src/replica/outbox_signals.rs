@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
+use roost_base::ids::ShardId;
 use roost_base::metrics;
-use roost_base::types::ShardId;
 use tokio::sync::Notify;
 
 /// Signals that the relay has not consumed yet. Each (source, destination) pair is stored once,

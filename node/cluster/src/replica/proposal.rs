@@ -2,8 +2,8 @@
 //! is stored alongside the encoded bytes.
 
 use prost::Message as _;
-use roost_base::admission;
-use roost_base::types::user_hash;
+use roost_base::admission_policy;
+use roost_base::ids::user_hash;
 use roost_proto::storage::{Command, Proposal, command};
 
 use super::error::Error;
@@ -11,7 +11,7 @@ use super::error::Error;
 /// Encodes a command that the leader proposes without delay.
 #[must_use]
 pub fn encode(command: command::Command) -> Proposal {
-    let policy = admission::command(&command);
+    let policy = admission_policy::command(&command);
     let proposal = Proposal {
         feature_level: policy.level,
         items: u32::try_from(policy.items).unwrap_or(u32::MAX).max(1),
@@ -32,7 +32,7 @@ pub fn encode(command: command::Command) -> Proposal {
 }
 
 /// Encodes a command that is not latency-sensitive. The leader may delay it by up to
-/// [`Linger::DELAY`](super::Linger::DELAY), so that it shares a log entry with others.
+/// [`Linger::DELAY`](super::Linger::DELAY), so that it shares a log entry with other commands.
 ///
 /// Commands come from sessions and shards on all nodes, so only the leader can batch them. At 1,000
 /// messages per second, this halves the number of log entries.
@@ -110,8 +110,15 @@ mod tests {
 
     #[test]
     fn proposal_records_size_and_requirements() {
-        let three = encode(messages("bob", 1..=3));
-        assert_eq!((three.items, three.sends, three.may_wait), (3, true, false));
+        let send_proposal = encode(messages("bob", 1..=3));
+        assert_eq!(
+            (
+                send_proposal.items,
+                send_proposal.sends,
+                send_proposal.may_wait
+            ),
+            (3, true, false)
+        );
         assert!(encode(add("bob")).needs_time);
         let ack = encode_lingering(command::Command::Ack(Ack::default()));
         assert_eq!((ack.items, ack.sends, ack.may_wait), (1, false, true));
@@ -119,14 +126,14 @@ mod tests {
 
     #[test]
     fn rejects_corrupt_command() {
-        let intact = encode(messages("bob", 1..=3));
-        assert!(verify_checksum(&intact).is_ok());
-        for bit in 0..intact.command.len() * 8 {
-            let mut corrupt = intact.command.to_vec();
+        let proposal = encode(messages("bob", 1..=3));
+        assert!(verify_checksum(&proposal).is_ok());
+        for bit in 0..proposal.command.len() * 8 {
+            let mut corrupt = proposal.command.to_vec();
             corrupt[bit / 8] ^= 1 << (bit % 8);
             let corrupt = Proposal {
                 command: corrupt.into(),
-                ..intact.clone()
+                ..proposal.clone()
             };
             assert!(verify_checksum(&corrupt).is_err(), "bit {bit}");
         }

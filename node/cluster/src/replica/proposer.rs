@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use roost_base::limits::FairShare;
+use roost_base::ids::ShardId;
 use roost_base::metrics;
-use roost_base::types::ShardId;
+use roost_base::rate_limits::FairShare;
 use roost_proto::storage::{EncodedBatch, Limits, Outcome, Proposal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -63,7 +63,7 @@ impl Default for ProposerLimits {
 /// newer versions compute the same state.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchRules {
-    /// From this node's settings.
+    /// Limits from this node's settings.
     pub limits: Limits,
     /// The cluster's active feature level, as far as this node knows.
     pub level: u32,
@@ -75,8 +75,8 @@ pub type RulesProvider = Arc<dyn Fn() -> BatchRules + Send + Sync>;
 /// Backoff for callers when the queue is full, in milliseconds.
 const OVERLOAD_RETRY_MS: u64 = 50;
 
-/// Number of commands at which a batch is proposed without further delay. With 128, users who
-/// reconnected simultaneously waited a sixth longer for their queues.
+/// Number of commands at which a batch is proposed without further delay. With a threshold of 128,
+/// users who reconnected simultaneously waited about 17% longer for their queued messages.
 const FLUSH_THRESHOLD: usize = 16;
 
 /// A shard's proposal queue.
@@ -90,7 +90,8 @@ pub(super) struct Proposer {
 
 struct QueuedCommand {
     proposal: Proposal,
-    /// The command's part of its user's share, if shares are currently being tracked.
+    /// The portion of the user's share that this command occupies, if shares are currently being
+    /// tracked.
     _share: Option<SharePermit>,
     reply: oneshot::Sender<Result<Outcome, Error>>,
 }
@@ -153,17 +154,19 @@ impl Proposer {
     pub(super) async fn propose(&self, proposal: Proposal) -> Result<Outcome, Error> {
         let (reply, outcome) = oneshot::channel();
         let bytes = proposal.command.len() as u64;
-        let before = self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let queued = before <= self.limits.pending_bytes_max
-            && self.acquire_share(&proposal, before).is_ok_and(|share| {
-                let command = QueuedCommand {
-                    proposal,
-                    _share: share,
-                    reply,
-                };
-                self.queue.try_send(command).is_ok()
-            });
-        if !queued {
+        let previous_bytes = self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let is_queued = previous_bytes <= self.limits.pending_bytes_max
+            && self
+                .acquire_share(&proposal, previous_bytes)
+                .is_ok_and(|share| {
+                    let command = QueuedCommand {
+                        proposal,
+                        _share: share,
+                        reply,
+                    };
+                    self.queue.try_send(command).is_ok()
+                });
+        if !is_queued {
             self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(if self.queue.is_closed() {
                 Error::Stopping
@@ -183,10 +186,10 @@ impl Proposer {
         proposal: &Proposal,
         pending_bytes: u64,
     ) -> Result<Option<SharePermit>, ()> {
-        let queued = self.queue.max_capacity() - self.queue.capacity();
+        let queued_count = self.queue.max_capacity() - self.queue.capacity();
         let commands = FairShare {
             max: self.limits.pending_max as u64,
-            used: queued as u64,
+            used: queued_count as u64,
         };
         let total_bytes = FairShare {
             max: self.limits.pending_bytes_max,
@@ -241,8 +244,8 @@ impl ProposerTask {
                 continue;
             }
             let group = Arc::clone(&self.group);
-            let mut proposed = pin!(group.propose(self.encode_entry(proposals)));
-            let outcomes = tokio::time::timeout(self.limits.timeout, &mut proposed).await;
+            let mut proposal = pin!(group.propose(self.encode_entry(proposals)));
+            let outcomes = tokio::time::timeout(self.limits.timeout, &mut proposal).await;
             latency.record(self.last_started.elapsed());
             let timed_out = outcomes.is_err();
             let outcomes = outcomes.unwrap_or(Err(ProposeError::Unknown));
@@ -251,25 +254,29 @@ impl ProposerTask {
             }
             send_replies(replies, outcomes.map_err(Error::from));
             if timed_out {
-                self.reject_until(proposed).await;
+                self.reject_until(proposal).await;
             }
         }
     }
 
-    /// Rejects all commands until the last entry is committed or leadership is lost (`settled`).
-    /// That entry has not reached a majority, and neither would the next: each retry would add a
-    /// log entry that cannot be purged.
-    async fn reject_until<T>(&mut self, settled: impl Future<Output = T>) {
-        let mut settled = pin!(settled);
+    /// Rejects all commands until `pending_proposal` completes, which happens when its entry is
+    /// committed or leadership is lost. That entry has not reached a majority, and neither would
+    /// the next: each retry would add a log entry that cannot be purged.
+    async fn reject_until<T>(&mut self, pending_proposal: impl Future<Output = T>) {
+        let mut pending_proposal = pin!(pending_proposal);
         loop {
-            while let Some(rejected) = self.buffered.pop_front() {
+            while let Some(rejected_command) = self.buffered.pop_front() {
                 self.pending_bytes
-                    .fetch_sub(rejected.bytes(), Ordering::Relaxed);
-                drop(rejected.reply.send(Err(Error::NotLeader { leader: None })));
+                    .fetch_sub(rejected_command.bytes(), Ordering::Relaxed);
+                drop(
+                    rejected_command
+                        .reply
+                        .send(Err(Error::NotLeader { leader: None })),
+                );
             }
             self.update_metrics();
             tokio::select! {
-                _ = &mut settled => return,
+                _ = &mut pending_proposal => return,
                 Some(next) = self.receiver.recv() => self.buffered.push_back(next),
             }
         }

@@ -42,14 +42,18 @@ async fn propose_together(limits: ProposerLimits, commands: Vec<command::Command
     let group = leader().await;
     let proposer = start(&group, limits);
     proposer.set_paused(true);
-    let before = last_log_index(&group);
-    let proposed = join_all(commands.into_iter().map(|c| proposer.propose(encode(c))));
-    let (outcomes, ()) = futures::join!(proposed, async { proposer.set_paused(false) });
+    let start_index = last_log_index(&group);
+    let proposal = join_all(
+        commands
+            .into_iter()
+            .map(|command| proposer.propose(encode(command))),
+    );
+    let (outcomes, ()) = futures::join!(proposal, async { proposer.set_paused(false) });
     assert!(outcomes.iter().all(Result::is_ok));
     let mut state = group.state();
     let settled = state.wait_for(|state| state.last_applied == state.last_log);
     settled.await.unwrap();
-    last_log_index(&group) - before
+    last_log_index(&group) - start_index
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,12 +71,12 @@ async fn batches_queued_commands_up_to_limits() {
         3,
         "each message counts, and a command is never split"
     );
-    let small = ProposerLimits {
+    let small_limits = ProposerLimits {
         batch_bytes_max: 1,
         ..LIMITS
     };
     assert_eq!(
-        propose_together(small, users(3)).await,
+        propose_together(small_limits, users(3)).await,
         3,
         "the byte limit applies too"
     );
@@ -86,7 +90,7 @@ async fn applies_commands_in_arrival_order() {
         1 => add("bob"),
         n => messages("bob", n - 1..=n - 1),
     });
-    let outcomes = join_all(commands.map(|c| proposer.propose(encode(c)))).await;
+    let outcomes = join_all(commands.map(|command| proposer.propose(encode(command)))).await;
     let seqs: Vec<u64> = outcomes
         .into_iter()
         .skip(1)
@@ -101,28 +105,28 @@ async fn applies_commands_in_arrival_order() {
 #[tokio::test(start_paused = true)]
 async fn full_queue_rejects_and_recovers() {
     let group = leader().await;
-    let by_count = ProposerLimits {
+    let count_limits = ProposerLimits {
         pending_max: 2,
         ..LIMITS
     };
-    let by_bytes = ProposerLimits {
+    let byte_limits = ProposerLimits {
         pending_bytes_max: 20,
         ..LIMITS
     };
-    for limits in [by_count, by_bytes] {
+    for limits in [count_limits, byte_limits] {
         let proposer = start(&group, limits);
         proposer.set_paused(true);
         // This loop does not yield, so the proposer task has not dequeued any command yet.
         let mut pending = vec![];
-        let rejected = loop {
-            let mut proposed = Box::pin(proposer.propose(encode(add("bob"))));
-            match proposed.as_mut().now_or_never() {
-                None => pending.push(proposed),
+        let result = loop {
+            let mut proposal = Box::pin(proposer.propose(encode(add("bob"))));
+            match proposal.as_mut().now_or_never() {
+                None => pending.push(proposal),
                 Some(outcome) => break outcome,
             }
             assert!(pending.len() < 10);
         };
-        assert!(matches!(rejected, Err(Error::Overloaded { .. })));
+        assert!(matches!(result, Err(Error::Overloaded { .. })));
         assert_eq!(pending.len(), 2);
         proposer.set_paused(false);
         assert!(join_all(pending).await.iter().all(Result::is_ok));
@@ -135,27 +139,27 @@ async fn full_queue_rejects_and_recovers() {
 #[tokio::test(start_paused = true)]
 async fn flooding_user_leaves_capacity_for_others() {
     let group = leader().await;
-    let by_count = ProposerLimits {
+    let count_limits = ProposerLimits {
         pending_max: 16,
         ..LIMITS
     };
-    let by_bytes = ProposerLimits {
+    let byte_limits = ProposerLimits {
         pending_bytes_max: 1_000,
         ..LIMITS
     };
-    for limits in [by_count, by_bytes] {
+    for limits in [count_limits, byte_limits] {
         let proposer = start(&group, limits);
         proposer.set_paused(true);
         let mut pending = vec![];
         let mut is_queued = |command| {
-            let mut proposed = Box::pin(proposer.propose(encode(command)));
-            let is_queued = proposed.as_mut().now_or_never().is_none();
-            pending.extend(is_queued.then_some(proposed));
+            let mut proposal = Box::pin(proposer.propose(encode(command)));
+            let is_queued = proposal.as_mut().now_or_never().is_none();
+            pending.extend(is_queued.then_some(proposal));
             is_queued
         };
         let flood = (0..100).take_while(|_| is_queued(messages("bob", 1..=1)));
-        let accepted = flood.count();
-        assert!((3..=12).contains(&accepted), "{accepted}");
+        let accepted_count = flood.count();
+        assert!((3..=12).contains(&accepted_count), "{accepted_count}");
         let other_user_command = command::Command::Ack(Ack {
             user: "bob".to_owned(),
             ..Ack::default()
@@ -175,7 +179,7 @@ async fn pause_blocks_proposals() {
     let pending = proposer.propose(encode(add("bob")));
     let pending = tokio::time::timeout(Duration::from_secs(60), pending).await;
     assert!(pending.is_err());
-    let before = last_log_index(&group);
+    let start_index = last_log_index(&group);
     proposer.set_paused(false);
     // The command whose caller has stopped waiting is not proposed.
     let outcome = proposer.propose(encode(messages("bob", 1..=1))).await;
@@ -183,21 +187,21 @@ async fn pause_blocks_proposals() {
         panic!("expected a send outcome");
     };
     assert!(send.responses[0].error.is_some(), "bob was never added");
-    assert_eq!(last_log_index(&group), before + 1);
+    assert_eq!(last_log_index(&group), start_index + 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_leader_proposes() {
     let group = follower().await;
     let proposer = start(&group, LIMITS);
-    let rejected = proposer.propose(encode(add("bob"))).await;
+    let result = proposer.propose(encode(add("bob"))).await;
     assert!(
-        matches!(rejected, Err(Error::NotLeader { leader: None })),
-        "{rejected:?}"
+        matches!(result, Err(Error::NotLeader { leader: None })),
+        "{result:?}"
     );
     group.shutdown().await;
-    let rejected = proposer.propose(encode(add("bob"))).await;
-    assert!(matches!(rejected, Err(Error::NoReplica)), "{rejected:?}");
+    let result = proposer.propose(encode(add("bob"))).await;
+    assert!(matches!(result, Err(Error::NoReplica)), "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -212,7 +216,7 @@ async fn lingering_commands_join_next_proposal_or_flush_after_delay() {
         "an idle shard proposes immediately"
     );
 
-    let before = last_log_index(&group);
+    let start_index = last_log_index(&group);
     let early = proposer.propose(encode_lingering(ack()));
     let later = async {
         tokio::time::sleep(Linger::DELAY / 5).await;
@@ -224,9 +228,9 @@ async fn lingering_commands_join_next_proposal_or_flush_after_delay() {
         started.elapsed() >= Linger::DELAY,
         "a busy shard delays the batch"
     );
-    assert_eq!(last_log_index(&group), before + 1);
+    assert_eq!(last_log_index(&group), start_index + 1);
 
-    let (before, started) = (last_log_index(&group), Instant::now());
+    let (start_index, started) = (last_log_index(&group), Instant::now());
     let lingering = proposer.propose(encode_lingering(ack()));
     let urgent = async {
         tokio::time::sleep(Linger::DELAY / 5).await;
@@ -238,5 +242,5 @@ async fn lingering_commands_join_next_proposal_or_flush_after_delay() {
         started.elapsed() < Linger::DELAY,
         "the delayed command joins the urgent one"
     );
-    assert_eq!(last_log_index(&group), before + 1);
+    assert_eq!(last_log_index(&group), start_index + 1);
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_base::types::{DeviceId, UserId};
+use roost_base::ids::{DeviceId, UserId};
 use roost_proto::storage::{DeviceName, WakeDevices, command};
 use roost_state::shard::required_push;
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ const PENDING_DEVICES_MAX: usize = 16_384;
 /// Maximum number of devices per command.
 const DEVICES_MAX: usize = 256;
 /// Number of queues scanned per one-second round.
-const PAGE_QUEUES: usize = 1_024;
+const QUEUES_PER_PAGE: usize = 1_024;
 /// Time that clients have to attach to a new leader.
 const ATTACH_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
@@ -104,29 +104,29 @@ impl PushScanner {
         let reader = reader(&view);
         let on_error = |error| replica.handle_read_error(error);
         let queues = reader
-            .queues(after.as_ref(), PAGE_QUEUES)
+            .queues(after.as_ref(), QUEUES_PER_PAGE)
             .map_err(on_error)?;
-        let mut found = Vec::new();
+        let mut candidates = Vec::new();
         for (_, name) in &queues {
             let user = reader.user(name.as_str()).map_err(on_error)?;
             let user = user.unwrap_or_default();
             let devices = user.devices.iter();
             let targets = devices.filter(|device| required_push(&user, device, now_ms).is_some());
-            found.extend(targets.map(|device| (name.clone(), DeviceId(device.device))));
+            candidates.extend(targets.map(|device| (name.clone(), DeviceId(device.device))));
         }
-        let next = queues.into_iter().last();
+        let last_queue = queues.into_iter().last();
         let mut state = self.0.lock();
-        match (next, &mut state.scan) {
+        match (last_queue, &mut state.scan) {
             (Some(last), Some(scan)) => scan.after = Some(last),
             _ => state.scan = None,
         }
         drop(state);
-        self.add(found);
+        self.add(candidates);
         Ok(())
     }
 }
 
-/// Returns those of `devices` that are offline and need a push notification.
+/// Returns the subset of `devices` that are offline and need a push notification.
 fn filter_needing_push(
     replica: &Replica,
     devices: Vec<DeviceName>,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roost_base::failpoints::Failpoint;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_base::{failpoints, metrics};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -67,17 +67,17 @@ async fn run(
     gauge: ::metrics::Gauge,
 ) {
     let mut readers = Vec::new();
-    let mut due = Instant::now();
+    let mut next_confirm_at = Instant::now();
     while queue.recv_many(&mut readers, PENDING_READS_MAX).await > 0 {
         // Reads that arrive during the confirmation are counted in the next round.
         gauge.set(readers.len() as f64);
-        let confirmed = group.confirm_read().await.map_err(Error::from);
+        let result = group.confirm_read().await.map_err(Error::from);
         for reader in readers.drain(..) {
             // Sending fails if the caller has stopped waiting.
-            drop(reader.send(confirmed.clone()));
+            drop(reader.send(result.clone()));
         }
         gauge.set(queue.len() as f64);
-        due = due.max(Instant::now()) + CONFIRM_INTERVAL;
-        tokio::time::sleep_until(due - BURST_ALLOWANCE).await;
+        next_confirm_at = next_confirm_at.max(Instant::now()) + CONFIRM_INTERVAL;
+        tokio::time::sleep_until(next_confirm_at - BURST_ALLOWANCE).await;
     }
 }

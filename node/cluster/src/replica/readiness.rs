@@ -31,27 +31,28 @@ impl Replicas {
     /// take over its shards.
     pub fn check_node(&self) -> bool {
         let sync_started = self.context.syncer.outstanding_since();
-        let stalled = sync_started.is_some_and(|started| started.elapsed() > self.timing.sync_max);
-        if set_flag(&self.faults.disk_stalled, stalled) && stalled {
+        let is_stalled =
+            sync_started.is_some_and(|started| started.elapsed() > self.timing.sync_max);
+        if set_flag(&self.faults.disk_stalled, is_stalled) && is_stalled {
             tracing::warn!(
                 "disk sync stalled; pausing heartbeats so that other nodes take over this node's \
                  shards"
             );
             metrics::SYNC_STALLS.handle().increment(1);
         }
-        let running = self
+        let running_groups = self
             .groups()
             .filter(|group| group.leader_info().borrow().role != Role::Stopped);
-        let silences = running.map(|group| group.silence());
+        let silences = running_groups.map(|group| group.silence());
         let election_max = self.timing.election_max;
-        let partitioned = self
+        let is_partitioned = self
             .faults
             .partition_detector
             .lock()
             .check(silences, election_max);
         match (
-            set_flag(&self.faults.is_partitioned, partitioned),
-            partitioned,
+            set_flag(&self.faults.is_partitioned, is_partitioned),
+            is_partitioned,
         ) {
             (true, true) => {
                 tracing::warn!("lost contact with all other nodes; redirecting clients to them")
@@ -59,12 +60,12 @@ impl Replicas {
             (true, false) => tracing::info!("regained contact with other nodes"),
             (false, _) => {}
         }
-        !stalled
+        !is_stalled
     }
 
-    /// Watches whether this node is partitioned from the others, as of its last
-    /// [check](Self::check_node). If so, clients are better served by the other nodes, which have
-    /// either elected new leaders or are unreachable from everywhere.
+    /// Watches whether this node is partitioned from the other nodes, as of its last
+    /// [check](Self::check_node). If so, clients should try the other nodes: those nodes have
+    /// either elected new leaders or are themselves unreachable from everywhere.
     #[must_use]
     pub fn watch_partitioned(&self) -> watch::Receiver<bool> {
         self.faults.is_partitioned.subscribe()
@@ -72,12 +73,12 @@ impl Replicas {
 
     /// Checks that this node is in contact with other nodes, and that every local replica has been
     /// contacted by a leader since it was opened and has applied nearly all entries that it knows
-    /// of. Replicas that are still moving to this node are ignored, as are those of shards that
+    /// of. Replicas that are still moving to this node are ignored. So are replicas of shards that
     /// have lost their majority, because the other shards need this node. Every shard with a
     /// majority still has ready nodes, because its replicas can reach each other.
     ///
     /// # Errors
-    /// A description, for the operator, of what the node is still waiting for.
+    /// Returns a description, for the operator, of what the node is still waiting for.
     pub fn readiness(&self) -> Result<(), String> {
         let replicas = self.all();
         if replicas.is_empty() {
@@ -89,10 +90,10 @@ impl Replicas {
             return Err(reason.to_owned());
         }
         let placement = self.context.placement();
-        let mut established = replicas
+        let mut established_replicas = replicas
             .iter()
             .filter(|replica| !placement.is_arriving(replica.shard(), replica.id()));
-        established.try_for_each(|replica| check_replica_ready(replica))
+        established_replicas.try_for_each(|replica| check_replica_ready(replica))
     }
 }
 
@@ -100,14 +101,14 @@ fn check_replica_ready(replica: &Replica) -> Result<(), String> {
     /// Maximum number of entries by which a ready replica may lag.
     const LAG_MAX: u64 = 1_000;
     let (shard, group) = (replica.shard(), replica.group());
-    let (lag, receiving) = (group.lag_entries(), group.incoming_snapshot());
+    let (lag, snapshot_progress) = (group.lag_entries(), group.incoming_snapshot());
     let state = group.state().current();
-    let reason = if let Some(failed) = &state.failure {
-        format!("the replica of shard {shard} has failed: {failed:?}")
-    } else if let Some(receiving) = receiving {
+    let reason = if let Some(failure) = &state.failure {
+        format!("the replica of shard {shard} has failed: {failure:?}")
+    } else if let Some(snapshot_progress) = snapshot_progress {
         format!(
             "the replica of shard {shard} is catching up from a snapshot, {} bytes so far",
-            receiving.bytes
+            snapshot_progress.bytes
         )
     } else {
         match lag {

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use roost_base::auth;
-use roost_base::types::{DeviceId, ReplicaId, UserId};
+use roost_base::ids::{DeviceId, ReplicaId, UserId};
 use roost_proto::peer::{
     Authenticate, Authenticated, Contacts, EphemeralRequest, LogPosition, Majority, ReadContacts,
 };
@@ -59,8 +59,8 @@ impl Replica {
     ) -> Result<Authenticated, Error> {
         if request.is_suspect {
             self.leader_term()?;
-            let record = self.find_login_device(request)?;
-            if !auth::is_valid_device_key(&request.key, record.key_hash()) {
+            let lookup = self.find_login_device(request)?;
+            if !auth::is_valid_device_key(&request.key, lookup.key_hash()) {
                 let reason = "too many failed logins from this network address";
                 return Ok(not_authenticated(v1::Error {
                     retryable: true,
@@ -72,14 +72,14 @@ impl Replica {
         self.barrier.confirm().await?;
         self.check_clock_settled()?;
         let term = self.leader_term()?;
-        let record = self.find_login_device(request)?;
-        let (row, device) = match &record {
-            _ if !auth::is_valid_device_key(&request.key, record.key_hash()) => {
+        let lookup = self.find_login_device(request)?;
+        let (row, device) = match &lookup {
+            _ if !auth::is_valid_device_key(&request.key, lookup.key_hash()) => {
                 let reason = "unknown account or device, or wrong key";
                 return Ok(not_authenticated(rejection(Code::Unauthenticated, reason)));
             }
             DeviceLookup::Found(row, device) => (row, device),
-            record => return Ok(not_authenticated(record.rejection())),
+            lookup => return Ok(not_authenticated(lookup.rejection())),
         };
         if let Ok(user) = UserId::parse(&request.user) {
             self.last_seen
@@ -111,10 +111,14 @@ impl Replica {
         let row = reader(&view).user(&request.user);
         let row = row.map_err(|error| self.handle_read_error(error))?;
         let mut devices = row.iter().flat_map(|row| &row.devices);
-        let stored =
-            devices.find(|stored| auth::is_valid_device_key(&request.key, Some(&stored.key_hash)));
+        let stored_device = devices.find(|stored_device| {
+            auth::is_valid_device_key(&request.key, Some(&stored_device.key_hash))
+        });
         // Device numbers start at 1, so 0 is never found.
-        self.device(&request.user, stored.map_or(0, |stored| stored.device))
+        self.device(
+            &request.user,
+            stored_device.map_or(0, |stored_device| stored_device.device),
+        )
     }
 
     /// Looks up a device in an account.
@@ -129,19 +133,25 @@ impl Replica {
         let Some(row) = reader.user(user)?.filter(|row| !row.removed) else {
             return Ok(DeviceLookup::NotFound);
         };
-        if let Some(stored) = row.devices.iter().find(|stored| stored.device == device) {
-            let stored = stored.clone();
+        if let Some(stored_device) = row
+            .devices
+            .iter()
+            .find(|stored_device| stored_device.device == device)
+        {
+            let stored_device = stored_device.clone();
             return Ok(if row.suspended {
-                DeviceLookup::Rejected(stored.key_hash, Code::Suspended)
+                DeviceLookup::Rejected(stored_device.key_hash, Code::Suspended)
             } else {
-                DeviceLookup::Found(Box::new(row), stored)
+                DeviceLookup::Found(Box::new(row), stored_device)
             });
         }
-        let former = reader.former_device(user, device)?;
-        Ok(former.map_or(DeviceLookup::NotFound, |former| {
-            let reason = former.reason();
-            DeviceLookup::Rejected(former.key_hash, reason)
-        }))
+        let former_device = reader.former_device(user, device)?;
+        Ok(
+            former_device.map_or(DeviceLookup::NotFound, |former_device| {
+                let reason = former_device.reason();
+                DeviceLookup::Rejected(former_device.key_hash, reason)
+            }),
+        )
     }
 
     /// Runs a query that depends only on the shard's rows.
@@ -193,12 +203,12 @@ impl Replica {
             *id == self.id || matched >= state.last_applied
         };
         let voters = state.voters.iter();
-        let remaining =
+        let remaining_voters =
             voters.filter(|id| !is_on_node(id) && is_responsive(id) && is_caught_up(id));
         Ok(Majority {
             // During a membership change, both the old and the new voters need a majority. Such
             // changes are brief.
-            remains: !state.is_joint && 2 * remaining.count() > state.voters.len(),
+            remains: !state.is_joint && 2 * remaining_voters.count() > state.voters.len(),
             node_responds: state
                 .members
                 .keys()
@@ -206,10 +216,10 @@ impl Replica {
         })
     }
 
-    /// Returns those of the given files that must be stored on node disks.
+    /// Returns the subset of the given files that must be stored on node disks.
     pub(super) async fn find_media(&self, ids: Vec<String>) -> Result<Vec<String>, Error> {
         self.barrier.confirm().await?;
-        let requested: HashSet<String> = ids.into_iter().collect();
+        let requested_ids: HashSet<String> = ids.into_iter().collect();
         let (mut found_ids, mut after) = (Vec::new(), None);
         loop {
             let page = reader(&self.view()).media_page(&mut after);
@@ -217,9 +227,10 @@ impl Replica {
             if page.is_empty() {
                 break;
             }
-            let found = page.into_iter();
-            let found = found.filter(|(_, id, row)| !row.is_in_bucket && requested.contains(id));
-            found_ids.extend(found.map(|(_, id, _)| id));
+            let matches = page.into_iter();
+            let matches =
+                matches.filter(|(_, id, row)| !row.is_in_bucket && requested_ids.contains(id));
+            found_ids.extend(matches.map(|(_, id, _)| id));
             tokio::task::yield_now().await;
         }
         // Confirm again: a replica that was removed during the scan has lost its rows.
@@ -232,7 +243,7 @@ impl Replica {
     pub(super) async fn read_cluster(&self, known_epoch: u64) -> Result<ClusterState, Error> {
         self.barrier.confirm().await?;
         let view = self.view();
-        let key = Key::Cluster(view.home());
+        let key = Key::Cluster(view.prefix());
         let cluster = cluster_since(view.store().as_ref(), &key, known_epoch)
             .map_err(|error| self.handle_read_error(error))?;
         // The state is not recorded yet, because the meta shard's first command is still in flight.
@@ -240,8 +251,8 @@ impl Replica {
     }
 
     /// Delivers an ephemeral event to the recipient's connected devices, to the extent that the
-    /// recipient allows it. Returns the number of devices reached. This does not warrant a
-    /// confirmed read, because a deposed leader soon loses its attachments.
+    /// recipient allows it. Returns the number of devices reached. No confirmed read is needed,
+    /// because a deposed leader soon loses its attachments.
     pub(super) fn deliver_ephemeral(&self, request: EphemeralRequest) -> Result<u32, Error> {
         if !self.is_serving() {
             return Err(Error::NotLeader { leader: None });
@@ -249,11 +260,13 @@ impl Replica {
         let event = request.event.as_ref();
         let (to, from) = event.map_or(("", ""), |event| (&event.to, &event.from));
         let (to, from) = (parse_user(to)?, parse_user(from)?);
-        let allowed = queries::filter_ephemeral(&reader(&self.view()), &to, &from, request);
-        let Some(allowed) = allowed.map_err(|error| self.handle_read_error(error))? else {
+        let allowed_request = queries::filter_ephemeral(&reader(&self.view()), &to, &from, request);
+        let Some(allowed_request) =
+            allowed_request.map_err(|error| self.handle_read_error(error))?
+        else {
             return Ok(0);
         };
-        let event = allowed
+        let event = allowed_request
             .event
             .as_ref()
             .and_then(|ephemeral| ephemeral.event.as_ref());
@@ -261,7 +274,7 @@ impl Replica {
             Some(ephemeral_event::Event::Iq(query)) => Some(DeviceId(query.to_device)),
             _ => None,
         };
-        Ok(self.delivery.push_ephemeral(&to, device, &allowed))
+        Ok(self.delivery.push_ephemeral(&to, device, &allowed_request))
     }
 }
 
@@ -295,8 +308,8 @@ fn cluster_since(
 
 #[cfg(test)]
 mod tests {
-    use roost_base::types::ReplicaId;
-    use roost_state::storage::keys::Home;
+    use roost_base::ids::ReplicaId;
+    use roost_state::storage::keys::StatePrefix;
     use roost_state::storage::memory::MemoryStore;
     use roost_state::storage::{Batch, Store as _};
 
@@ -304,11 +317,11 @@ mod tests {
 
     #[test]
     fn returns_only_epoch_if_caller_is_up_to_date() {
-        let home = Home {
+        let prefix = StatePrefix {
             replica: ReplicaId(1),
             generation: 1,
         };
-        let key = Key::Cluster(home);
+        let key = Key::Cluster(prefix);
         let cluster = ClusterState {
             cluster_id: "one".to_owned(),
             epoch: 7,

@@ -1,4 +1,4 @@
-//! Recovers a shard that has permanently lost its majority from the data of a single replica.
+//! Uses the data of a single replica to recover a shard that has permanently lost its majority.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, join_all};
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{ClockRequest, RecoverResponse, Request, StatusRequest, request, response};
 use roost_proto::storage::LocalReplica;
 use roost_state::meta::RecoveringMetaShard;
@@ -42,28 +42,28 @@ enum VoterStatus {
 impl Replicas {
     /// Makes this node's replica the shard's only voter, under a new id. Data that only other
     /// replicas had is lost. Returns `None` if the recovery is still in progress; call again in
-    /// that case. Every unreachable member must have left the cluster or be listed in `lost`, the
-    /// nodes that the operator has declared permanently lost.
+    /// that case. Every unreachable member must have left the cluster or be listed in `lost_nodes`,
+    /// the nodes that the operator has declared permanently lost.
     ///
     /// # Errors
     /// [`Error::Internal`], with a reason for the operator, if the shard cannot be recovered now.
     pub async fn recover(
         self: &Arc<Self>,
         shard: ShardId,
-        lost: Vec<NodeId>,
+        lost_nodes: Vec<NodeId>,
     ) -> Result<Option<ReplicaId>, Error> {
         let start = || {
             let replicas = Arc::clone(self);
             // Use a separate task, because the replica must be reopened even if the caller goes
             // away.
             let task = tokio::spawn(async move {
-                let recovered = replicas.recover_as_sole_voter(shard, &lost).await;
-                // An error is retained until a caller has received it. Success is evident from the
-                // replica.
-                if recovered.is_ok() {
+                let recovery_result = replicas.recover_as_sole_voter(shard, &lost_nodes).await;
+                // An error is retained until a caller has received it. Success need not be
+                // retained, because a later call sees that the replica is already the sole voter.
+                if recovery_result.is_ok() {
                     replicas.recoveries.lock().remove(&shard);
                 }
-                recovered
+                recovery_result
             });
             let result = task.map(|result| result.unwrap_or_else(|error| Err(error.to_string())));
             result.boxed().shared()
@@ -88,7 +88,7 @@ impl Replicas {
     pub async fn preview_recovery(
         &self,
         shard: ShardId,
-        lost: &[NodeId],
+        lost_nodes: &[NodeId],
     ) -> Result<RecoverResponse, Error> {
         let is_in_progress = |recovery: &RecoveryFuture| recovery.peek().is_none();
         if self
@@ -104,7 +104,7 @@ impl Replicas {
         }
         let replica = self.get(shard).ok_or(Error::NoReplica)?;
         let state = replica.group().state().current();
-        let blocked_reason = self.check_majority_is_lost(&state, replica.id(), lost);
+        let blocked_reason = self.check_majority_is_lost(&state, replica.id(), lost_nodes);
         let end = replica.group().log_end();
         let end = end.map_err(|error| replica.handle_read_error(error))?;
         let blocked_reason = blocked_reason.await.err().unwrap_or_default();
@@ -123,7 +123,7 @@ impl Replicas {
     async fn recover_as_sole_voter(
         self: &Arc<Self>,
         shard: ShardId,
-        lost: &[NodeId],
+        lost_nodes: &[NodeId],
     ) -> Result<ReplicaId, String> {
         let (id, state) = match self.get(shard) {
             Some(replica) => (replica.id(), replica.group().state().current()),
@@ -132,7 +132,7 @@ impl Replicas {
         if state.voters == [id] {
             return Ok(id);
         }
-        self.check_majority_is_lost(&state, id, lost).await?;
+        self.check_majority_is_lost(&state, id, lost_nodes).await?;
         if self.context.health.disk_low() {
             return Err("the disk is nearly full, and a recovery copies the shard".to_owned());
         }
@@ -148,18 +148,21 @@ impl Replicas {
             }),
             _ => self.machine(shard),
         };
-        let earlier = placement.recoveries.iter().filter(|it| it.shard == shard.0);
-        let recovered = raft::recover(Survivor {
+        let earlier_recoveries = placement
+            .recoveries
+            .iter()
+            .filter(|recovery| recovery.shard == shard.0);
+        let result = raft::recover(Survivor {
             shard,
             replica: id,
             node: self.context.node_id,
             store: Arc::clone(&self.context.store),
             syncer: Arc::clone(&self.context.syncer),
             machine,
-            leap: Leap::recovery(earlier.count()),
+            leap: Leap::recovery(earlier_recoveries.count()),
         });
-        let recovered = recovered.await.map_err(|error| error.to_string());
-        let active_id = match recovered {
+        let result = result.await.map_err(|error| error.to_string());
+        let active_id = match result {
             Ok(()) => id.successor(),
             Err(_) => id,
         };
@@ -168,19 +171,21 @@ impl Replicas {
             replica: active_id.0,
             ..LocalReplica::default()
         };
-        let opened = self.open(&row, None).await;
-        recovered?;
-        opened.map_err(|error| error.to_string())?;
+        let open_result = self.open(&row, None).await;
+        result?;
+        open_result.map_err(|error| error.to_string())?;
         Ok(active_id)
     }
 
+    /// Checks that the shard has permanently lost its majority.
+    ///
     /// # Errors
     /// Fails with the reason if the other members might still form a majority.
     async fn check_majority_is_lost(
         &self,
         state: &State,
         id: ReplicaId,
-        lost: &[NodeId],
+        lost_nodes: &[NodeId],
     ) -> Result<(), String> {
         if state.voters == [id] {
             return Ok(());
@@ -196,7 +201,9 @@ impl Replicas {
         for (node, status) in &probes {
             let name = self.node_name(*node);
             match status {
-                VoterStatus::Unreachable if !lost.contains(node) && !placement.has_left(*node) => {
+                VoterStatus::Unreachable
+                    if !lost_nodes.contains(node) && !placement.has_left(*node) =>
+                {
                     return Err(format!(
                         "node {name} is not responding and may come back; if its disk is \
                          permanently lost, add --lost {name}"
@@ -258,7 +265,7 @@ impl Replicas {
                 if status
                     .replicas
                     .iter()
-                    .any(|running| running.replica == replica.0)
+                    .any(|replica_status| replica_status.replica == replica.0)
                 {
                     VoterStatus::Running
                 } else {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use roost_base::config::Config;
 use roost_base::failure_detector::CLOCK_OFFSET_MAX_MS;
-use roost_base::limits::ByteThrottle;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
+use roost_base::rate_limits::ByteThrottle;
 use roost_proto::peer::{
     AttachRequest, AttachResponse, Detach, Grant, Heartbeats, HeartbeatsResponse, RaftRequest,
     RaftResponse, ShardResponse, shard_request,
@@ -41,7 +41,7 @@ const ATTACHMENTS_MAX: usize = 100_000;
 /// longest is evicted, and its client gets `UNKNOWN_PRODUCER`.
 const PRODUCERS_MAX: u32 = 64;
 
-/// Maximum number of devices per user, far more than anyone owns. Each one adds work to every
+/// Maximum number of devices per user, far more than anyone owns. Each device adds work to every
 /// message for the user. At the limit, adding a device is rejected with `TOO_MANY_DEVICES`.
 const DEVICES_MAX: u32 = 32;
 
@@ -87,13 +87,13 @@ impl Replicas {
         let config = &context.config;
         let snapshot_limits =
             SnapshotLimits::new(config.raft.snapshot_bytes_per_second, SNAPSHOTS_MAX);
-        let elections =
+        let base_timing =
             Timing::for_elections(Duration::from_millis(config.raft.election_timeout_ms));
         let (jobs, receivers) = JobQueues::new();
         Self {
             timing: Timing {
                 snapshot_lifetime: config.storage.snapshot_ttl(),
-                ..elections
+                ..base_timing
             },
             snapshot_throttle: Arc::new(snapshot_limits),
             context,
@@ -153,7 +153,7 @@ impl Replicas {
     ) -> Result<Arc<Replica>, OpenError> {
         let (shard, id) = (ShardId(local.shard), ReplicaId(local.replica));
         let config = &self.context.config;
-        let weak = Arc::downgrade(self);
+        let weak_self = Arc::downgrade(self);
         let group = RaftGroup::open(GroupConfig {
             shard,
             replica: id,
@@ -165,7 +165,7 @@ impl Replicas {
             log_cache_bytes_max: self.log_cache_bytes_max(),
             snapshot_limits: Arc::clone(&self.snapshot_throttle),
             effects: Arc::new(move |effects| {
-                if let Some(replicas) = weak.upgrade() {
+                if let Some(replicas) = weak_self.upgrade() {
                     replicas.apply_effects(shard, effects);
                 }
             }),
@@ -329,9 +329,9 @@ impl Replicas {
     /// time, so a shard with a majority depends on no other node.
     fn shard_clock(&self, group: &RaftGroup) -> ShardClock {
         let peer_health = Arc::clone(&self.peer_health);
-        let lead = group.leader_info();
+        let leader_info = group.leader_info();
         ShardClock::new(Arc::clone(&self.context.wall_clock), move |wall_ms| {
-            let nodes = lead.borrow().voting_nodes();
+            let nodes = leader_info.borrow().voting_nodes();
             peer_health.is_clock_confirmed(&nodes, wall_ms, CLOCK_OFFSET_MAX_MS)
         })
     }

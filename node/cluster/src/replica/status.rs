@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use roost_base::failure_detector::QUORUM_SILENCE_MAX;
+use roost_base::ids::ShardId;
 use roost_base::metrics;
 use roost_base::metrics::Gauge;
-use roost_base::types::ShardId;
 use roost_proto::peer::ReplicaStatus;
 use roost_proto::v1::Status;
 use roost_state::shard::read::Reader;
@@ -45,27 +45,29 @@ impl Replicas {
 
     /// Updates the gauges of every shard.
     pub fn update_metrics(&self) {
-        let all = self.all();
+        let replicas = self.all();
         metrics::SENDING_SNAPSHOTS
             .handle()
             .set(self.snapshot_throttle.active_count() as f64);
-        let receiving = all
+        let receiving_replicas = replicas
             .iter()
             .filter(|replica| replica.group().incoming_snapshot().is_some());
         metrics::RECEIVING_SNAPSHOTS
             .handle()
-            .set(receiving.count() as f64);
-        self.reset_moved_gauges(all.iter().map(|replica| replica.shard()).collect());
+            .set(receiving_replicas.count() as f64);
+        self.reset_moved_gauges(replicas.iter().map(|replica| replica.shard()).collect());
         let placement = self.context.placement();
-        for replica in all {
+        for replica in replicas {
             let state = replica.group().state().current();
             let previous = self
                 .generations
                 .lock()
                 .insert(replica.id(), state.generation);
-            let installed =
+            let installed_snapshots =
                 previous.map_or(0, |previous| state.generation.saturating_sub(previous));
-            metrics::SNAPSHOTS.handle().increment(u64::from(installed));
+            metrics::SNAPSHOTS
+                .handle()
+                .increment(u64::from(installed_snapshots));
             update_group_gauges(&replica, &state, placement.replicas(replica.shard()).len());
             update_leader_gauges(&replica, state.role == Role::Leader);
         }
@@ -73,9 +75,10 @@ impl Replicas {
 
     /// Zeroes the gauges of shards whose replica has left this node. Otherwise they would report
     /// its last state forever.
-    fn reset_moved_gauges(&self, current: BTreeSet<ShardId>) {
-        let before = std::mem::replace(&mut *self.reported_shards.lock(), current.clone());
-        for shard in before.difference(&current) {
+    fn reset_moved_gauges(&self, current_shards: BTreeSet<ShardId>) {
+        let previous_shards =
+            std::mem::replace(&mut *self.reported_shards.lock(), current_shards.clone());
+        for shard in previous_shards.difference(&current_shards) {
             for gauge in REPLICA_GAUGES.iter().chain(&LEADER_GAUGES) {
                 gauge.of(*shard).set(0.0);
             }
@@ -120,8 +123,10 @@ pub(super) fn record_effect_metrics(effects: &Effects) {
             .increment(1);
         if receipt.status() == Status::Expired {
             let ranges = receipt.ranges.iter();
-            let expired = ranges.map(|range| range.last - range.first + 1);
-            metrics::EXPIRED_ENTRIES.handle().increment(expired.sum());
+            let expired_counts = ranges.map(|range| range.last - range.first + 1);
+            metrics::EXPIRED_ENTRIES
+                .handle()
+                .increment(expired_counts.sum());
         }
     }
 }
@@ -213,11 +218,12 @@ fn status(replica: &Replica) -> ReplicaStatus {
         snapshot_bytes: replica
             .group()
             .incoming_snapshot()
-            .map(|receiving| receiving.bytes),
+            .map(|progress| progress.bytes),
     }
 }
 
-/// A leader without contact to a majority serves no users, so it is reported as a candidate.
+/// Returns the role to report. A leader without contact with a majority serves no users, so it is
+/// reported as a candidate.
 fn reported_role(replica: &Replica, state: &State) -> Role {
     match state.role {
         Role::Leader if replica.group().silence() > QUORUM_SILENCE_MAX => Role::Candidate,
@@ -255,7 +261,7 @@ mod tests {
 
     use ::metrics::with_local_recorder;
     use metrics_exporter_prometheus::PrometheusBuilder;
-    use roost_base::types::ReplicaId;
+    use roost_base::ids::ReplicaId;
     use roost_proto::storage::{LocalReplica, ReplicaState};
 
     use crate::testing::{MockPeers, SHARD, node, replicas};

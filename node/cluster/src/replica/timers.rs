@@ -11,24 +11,24 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::maintenance::has_more;
 use super::{Error, ExternalJob, Replica, reader};
 
-/// Interval between checks for due jobs. A new external job does not wait for it.
+/// Interval between checks for due jobs. A new external job triggers a check immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which an unfinished job is dispatched again. An SMS may then be sent twice.
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of jobs read at a time.
-const PAGE_JOBS: usize = 256;
+const JOBS_PER_PAGE: usize = 256;
 /// Maximum number of pages per round.
 const ROUNDS_MAX: usize = 64;
 
 /// The dispatch time of each job, keyed by due time and number. Covers only the last
 /// [`JOB_TIMEOUT`].
-type Dispatched = BTreeMap<(u64, u64), Instant>;
+type DispatchTimes = BTreeMap<(u64, u64), Instant>;
 
 /// Runs until the replica stops.
 pub(super) async fn run(replica: &Replica) {
     let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut dispatched, mut after) = (Dispatched::new(), None);
+    let (mut dispatched, mut after) = (DispatchTimes::new(), None);
     loop {
         tokio::select! {
             _ = tick.tick() => {}
@@ -49,11 +49,11 @@ pub(super) async fn run(replica: &Replica) {
     }
 }
 
-/// Processes the due jobs after `after`. Jobs pile up while their service is down, so the next
-/// round resumes after them to avoid starving the others.
+/// Processes the due jobs that follow the cursor `after`. Jobs pile up while their service is down,
+/// so the next round resumes where this one stopped, to avoid starving the jobs of other services.
 async fn run_due_jobs(
     replica: &Replica,
-    dispatched: &mut Dispatched,
+    dispatched: &mut DispatchTimes,
     after: &mut Option<JobId>,
 ) -> Result<(), Error> {
     let now_ms = replica.clock.now_ms();
@@ -61,14 +61,14 @@ async fn run_due_jobs(
         let view = replica.view();
         let reader = reader(&view);
         let on_error = |error| replica.handle_read_error(error);
-        let due = reader.due_jobs(now_ms, *after, PAGE_JOBS);
-        let due = due.map_err(on_error)?;
-        *after = due.last().map(|(last, _)| *last);
-        if due.is_empty() {
+        let due_jobs = reader.due_jobs(now_ms, *after, JOBS_PER_PAGE);
+        let due_jobs = due_jobs.map_err(on_error)?;
+        *after = due_jobs.last().map(|(last, _)| *last);
+        if due_jobs.is_empty() {
             return Ok(());
         }
         let mut jobs = Vec::new();
-        for (id, job) in due {
+        for (id, job) in due_jobs {
             let queue = replica.external_jobs.queue_for(&job);
             if dispatched.contains_key(&(id.due_ms, id.number))
                 || queue.is_some_and(|queue| queue.capacity() == 0)
@@ -92,17 +92,17 @@ async fn run_due_jobs(
 
 /// Dispatches a job to its worker. If the worker's queue is full, the job is retried in the next
 /// round.
-fn dispatch(replica: &Replica, dispatched: &mut Dispatched, id: JobId, job: Job) {
+fn dispatch(replica: &Replica, dispatched: &mut DispatchTimes, id: JobId, job: Job) {
     let Some(queue) = replica.external_jobs.queue_for(&job) else {
         return;
     };
     let key = (id.due_ms, id.number);
-    let external = ExternalJob {
+    let external_job = ExternalJob {
         shard: replica.shard(),
         id,
         job,
     };
-    if queue.try_send(external).is_ok() {
+    if queue.try_send(external_job).is_ok() {
         dispatched.insert(key, Instant::now());
     }
 }

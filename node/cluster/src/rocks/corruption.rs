@@ -2,8 +2,8 @@
 //!
 //! Corruption detected by a compaction or flush is not confined to a single replica, and RocksDB
 //! rejects all writes afterward. The next start might not notice it and would later fail the same
-//! way. A `DAMAGED` marker is therefore left in the store directory, which prevents the
-//! store from opening. A store that is moved aside retains all of its files, including the marker.
+//! way. A `DAMAGED` marker is therefore left in the store directory, which prevents the store from
+//! opening. A store that is moved aside retains all of its files, including the marker.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -11,18 +11,18 @@ use std::path::Path;
 
 use super::{Error, OpenError, crash_points, file_error, lock};
 
-/// The contents of this file are meant for the operator.
+/// Name of the marker file, which contains the reason for the operator to read.
 const MARKER_NAME: &str = "DAMAGED";
 
 /// Writes the marker that prevents the store from opening. Errors are only logged, because without
 /// the marker the corruption is simply detected again.
 pub fn mark_corrupt(dir: &Path, reason: &str) {
-    let written = File::create(dir.join(MARKER_NAME)).and_then(|mut file| {
+    let result = File::create(dir.join(MARKER_NAME)).and_then(|mut file| {
         writeln!(file, "{reason}")?;
         file.sync_all()?;
         File::open(dir)?.sync_all()
     });
-    if let Err(error) = written {
+    if let Err(error) = result {
         tracing::error!(%error, "failed to write the store's corruption marker");
     }
 }
@@ -40,19 +40,19 @@ pub(super) fn check(dir: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Moves the entire store to `aside` with one durable rename. `aside` must not exist.
+/// Moves the entire store to `destination` with one durable rename. `destination` must not exist.
 ///
 /// # Errors
 /// [`OpenError::InUse`] if the store is open, or [`OpenError::File`] if a file operation fails.
-pub fn set_aside(dir: &Path, aside: &Path) -> Result<(), OpenError> {
+pub fn set_aside(dir: &Path, destination: &Path) -> Result<(), OpenError> {
     // Held until the move completes, so that a store that another process has since opened is not
     // moved.
     let _lock = lock(dir)?;
-    fs::rename(dir, aside).map_err(file_error("setting aside", dir))?;
+    fs::rename(dir, destination).map_err(file_error("setting aside", dir))?;
     crash_points::passed("the store is set aside");
-    let parent = aside.parent().unwrap_or(Path::new("."));
-    let synced = File::open(parent).and_then(|parent| parent.sync_all());
-    synced.map_err(file_error("syncing", parent))?;
+    let parent = destination.parent().unwrap_or(Path::new("."));
+    let result = File::open(parent).and_then(|parent| parent.sync_all());
+    result.map_err(file_error("syncing", parent))?;
     crash_points::passed("that it is set aside is durable");
     Ok(())
 }
@@ -71,13 +71,8 @@ mod tests {
         drop(RocksStore::open(&store, &Options::default()).unwrap());
         mark_corrupt(&store, "met by a compaction");
         for _ in 0..2 {
-            let rejected = RocksStore::open(&store, &Options::default()).err().unwrap();
-            assert!(
-                rejected
-                    .corruption()
-                    .unwrap()
-                    .contains("met by a compaction")
-            );
+            let error = RocksStore::open(&store, &Options::default()).err().unwrap();
+            assert!(error.corruption().unwrap().contains("met by a compaction"));
         }
         set_aside(&store, &aside).unwrap();
         drop(RocksStore::open(&store, &Options::default()).unwrap());
@@ -89,8 +84,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, aside) = (dir.path().join("store"), dir.path().join("aside"));
         let _store = RocksStore::open(&path, &Options::default()).unwrap();
-        let rejected = set_aside(&path, &aside).err().unwrap();
-        assert!(matches!(rejected, OpenError::InUse(_)), "{rejected}");
+        let error = set_aside(&path, &aside).err().unwrap();
+        assert!(matches!(error, OpenError::InUse(_)), "{error}");
         assert!(!aside.exists());
     }
 }

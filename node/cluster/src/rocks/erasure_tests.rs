@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use roost_state::storage::Store as _;
-use roost_state::testing::erasure::{contains_ann, fetch_remaining, remove_ann};
-use roost_state::testing::harness::Shard;
+use roost_state::testing::erasure_fixture::{contains_ann, fetch_remaining, remove_ann};
+use roost_state::testing::shard_fixture::Shard;
 
 use super::{Options, RocksStore};
 
@@ -38,9 +38,12 @@ fn no_file_contains_erased_user() {
             "the search must find the user before the purge"
         );
         store.purge().unwrap();
-        let mut remaining = files_containing_ann(dir.path());
-        remaining.retain(|file| !file.starts_with("MANIFEST"));
-        assert_eq!(remaining, [""; 0], "purged every {purge_interval} steps");
+        let mut remaining_files = files_containing_ann(dir.path());
+        remaining_files.retain(|file| !file.starts_with("MANIFEST"));
+        assert_eq!(
+            remaining_files, [""; 0],
+            "purged every {purge_interval} steps"
+        );
         drop((shard, store));
         drop(open());
         assert_eq!(files_containing_ann(dir.path()), [""; 0], "after a restart");
@@ -49,11 +52,11 @@ fn no_file_contains_erased_user() {
 
 /// Returns the names of all files that contain Ann's number.
 fn files_containing_ann(dir: &Path) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut file_names = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(files_containing_ann(&path));
+            file_names.extend(files_containing_ann(&path));
             continue;
         }
         let content = match fs::read(&path) {
@@ -62,8 +65,8 @@ fn files_containing_ann(dir: &Path) -> Vec<String> {
             content => content.unwrap(),
         };
         if contains_ann(&content) {
-            found.push(path.file_name().unwrap().to_string_lossy().into_owned());
+            file_names.push(path.file_name().unwrap().to_string_lossy().into_owned());
         }
     }
-    found
+    file_names
 }

@@ -2,17 +2,18 @@
 //! log (WAL).
 //!
 //! The store directory contains `db/` (RocksDB), `LOCK` (held while the store is open), `SYNCED`
-//! (see [`sync_marker`]), `SYNC_FAILED` after a failed sync, and `DAMAGED` after
-//! corruption that is not confined to a single replica.
+//! (see [`sync_marker`]), `SYNC_FAILED` after a failed sync, and `DAMAGED` after corruption that is
+//! not confined to a single replica.
 //!
-//! **Recovery guarantees.** After a crash, the store holds a prefix of all batches that includes
-//! every batch covered by a completed [`Store::sync`]. Otherwise it fails to open and changes
-//! nothing. RocksDB alone cannot guarantee this. By default it truncates the WAL at the first bad
-//! record and opens without an error, whether the crash tore the record or it was synced long ago
-//! and corrupted since. Its other recovery modes decide by position, and so mistake a torn tail of
-//! several pages, which the kernel writes in any order, for corruption. Every sync therefore first
-//! writes its number as a row, and afterward writes the same number to `SYNCED`. If the row's
-//! number is lower than the file's, synced writes are missing.
+//! **Recovery guarantees.** After a crash, the store holds all batches up to some point, in order,
+//! including every batch covered by a completed [`Store::sync`]. Otherwise it fails to open and
+//! changes nothing. RocksDB alone cannot guarantee this. By default it truncates the WAL at the
+//! first bad record and opens without an error, whether the crash tore the record or it was synced
+//! long ago and corrupted since. Its other recovery modes judge a bad record by its position in the
+//! WAL. The kernel writes pages in any order, so these modes mistake a torn tail of several pages
+//! for corruption. Every sync therefore first writes its number as a row, and afterward writes the
+//! same number to `SYNCED`. If the row's number is lower than the file's, synced writes are
+//! missing.
 //!
 //! **Limits of detection.** `SYNCED` itself is synced only once per second. After a power loss,
 //! corruption of writes synced during the last second is mistaken for a torn tail. After a process
@@ -22,7 +23,7 @@
 pub mod corruption;
 pub mod crash_points;
 mod deleted_ranges;
-mod disk;
+mod disk_checks;
 #[cfg(test)]
 mod erasure_tests;
 #[doc(hidden)]
@@ -51,7 +52,7 @@ use roost_state::storage::{
 };
 
 use self::deleted_ranges::DeletedRanges;
-pub use self::disk::{DiskSpace, disk_space};
+pub use self::disk_checks::{DiskSpace, disk_space};
 pub use self::options::Options;
 use self::snapshot::{LiveSnapshots, OwnedSnapshot};
 use self::sync_marker::SyncMarker;
@@ -116,8 +117,8 @@ pub struct RocksStore {
 /// released after the database is closed.
 struct Engine {
     db: DB,
-    views: LiveSnapshots,
-    deleted: DeletedRanges,
+    snapshots: LiveSnapshots,
+    deleted_ranges: DeletedRanges,
     /// Files that could not be deleted yet because a snapshot was reading them.
     pinned_files: Mutex<Vec<PathBuf>>,
     _lock: File,
@@ -127,7 +128,7 @@ struct SyncState {
     marker: SyncMarker,
     /// The first sync error. After it, the state of the device is unknown: a later success would
     /// prove nothing about earlier writes.
-    failed: Option<Error>,
+    first_error: Option<Error>,
 }
 
 impl RocksStore {
@@ -141,27 +142,27 @@ impl RocksStore {
         crash_points::passed("the directory is there");
         let lock = lock(dir)?;
         crash_points::passed("the store is locked");
-        disk::check_after_failure(dir)?;
+        disk_checks::check_after_failure(dir)?;
         corruption::check(dir)?;
         let db_dir = dir.join("db");
         let database_exists = db_dir.join("CURRENT").exists();
         let mut marker = SyncMarker::open(dir, database_exists)?;
         crash_points::passed("the sync mark is there");
         verify_database(&db_dir, options, marker.number())?;
-        let db = DB::open_cf_descriptors(&options.database(), &db_dir, options.columns())
+        let db = DB::open_cf_descriptors(&options.database(), &db_dir, options.column_families())
             .map_err(|error| engine_error("opening", error))?;
         marker.advance_to(last_sync(&db)?);
         let store = Self {
             engine: Arc::new(Engine {
                 db,
-                views: LiveSnapshots::default(),
-                deleted: DeletedRanges::default(),
+                snapshots: LiveSnapshots::default(),
+                deleted_ranges: DeletedRanges::default(),
                 pinned_files: Mutex::default(),
                 _lock: lock,
             }),
             sync: Mutex::new(SyncState {
                 marker,
-                failed: None,
+                first_error: None,
             }),
             dir: dir.to_owned(),
         };
@@ -169,7 +170,7 @@ impl RocksStore {
         store.sync()?;
         crash_points::passed("the first sync is done");
         let deletions = store.scan(Column::Node, keys::deleted_ranges());
-        store.engine.deleted.load(deletions)?;
+        store.engine.deleted_ranges.load(deletions)?;
         Ok(store)
     }
 
@@ -180,7 +181,7 @@ impl RocksStore {
         if is_corrupt {
             corruption::mark_corrupt(&self.dir, &error.to_string())
         } else {
-            disk::record_failure(&self.dir, &error)
+            disk_checks::record_failure(&self.dir, &error)
         }
         error
     }
@@ -200,7 +201,7 @@ impl Engine {
             match op {
                 Op::Put(column, key, value) => writes.put_cf(family(column), key, value),
                 // The row is written once and deleted once, so a compaction can drop both records
-                // as soon as they meet, before the last level.
+                // as soon as it sees them together, without waiting for the last level.
                 Op::Delete(column @ Column::State, key) if keys::is_write_once(key) => {
                     writes.single_delete_cf(family(column), key);
                 }
@@ -262,19 +263,23 @@ impl Read for RocksStore {
 
 impl Store for RocksStore {
     fn write(&self, mut batch: Batch) -> Result<(), Error> {
-        let Engine { deleted, views, .. } = &*self.engine;
+        let Engine {
+            deleted_ranges: deleted,
+            snapshots: views,
+            ..
+        } = &*self.engine;
         let _guard = deleted.record(&mut batch, views.next_number());
-        let written = self.engine.write(&batch);
-        written.map_err(|error| self.record_failure("writing", error))
+        let result = self.engine.write(&batch);
+        result.map_err(|error| self.record_failure("writing", error))
     }
 
     fn sync(&self) -> Result<(), Error> {
         let mut sync = self.sync.lock();
-        if let Some(error) = &sync.failed {
+        if let Some(error) = &sync.first_error {
             return Err(error.clone());
         }
         let result = self.sync_once(&mut sync.marker);
-        sync.failed = result.as_ref().err().cloned();
+        sync.first_error = result.as_ref().err().cloned();
         result
     }
 
@@ -306,7 +311,7 @@ impl RocksStore {
             .map_err(|error| self.record_failure("syncing", error))?;
         marker
             .record(number)
-            .inspect_err(|error| disk::record_failure(&self.dir, error))
+            .inspect_err(|error| disk_checks::record_failure(&self.dir, error))
     }
 }
 
@@ -325,22 +330,22 @@ fn lock(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Rejects a database that is corrupt or lacks synced writes, leaving it unchanged.
-fn verify_database(db_dir: &Path, options: &Options, synced: u64) -> Result<(), OpenError> {
+/// Fails if the database is corrupt or lacks synced writes, and leaves it unchanged in that case.
+fn verify_database(db_dir: &Path, options: &Options, expected_sync: u64) -> Result<(), OpenError> {
     if !db_dir.exists() {
-        return match synced {
+        return match expected_sync {
             0 => Ok(()),
             _ => Err(lost_writes_error("the database is missing".to_owned())),
         };
     }
-    let disarmed = wal_headers::patch(db_dir).map_err(file_error("checking", db_dir))?;
+    let header_patch = wal_headers::patch(db_dir).map_err(file_error("checking", db_dir))?;
     // Nothing is guaranteed before the first sync, and a crash may leave an incomplete database.
-    let result = match synced {
+    let result = match expected_sync {
         0 => Ok(()),
-        _ => check_synced_writes(db_dir, options, synced),
+        _ => check_synced_writes(db_dir, options, expected_sync),
     };
     if result.is_err() {
-        disarmed
+        header_patch
             .restore()
             .map_err(file_error("restoring", db_dir))?;
     }
@@ -350,17 +355,25 @@ fn verify_database(db_dir: &Path, options: &Options, synced: u64) -> Result<(), 
 /// Recovers into memory without modifying the disk, and checks that all synced writes are present.
 /// A read-write open would truncate the WAL and destroy the evidence. This costs a second replay,
 /// bounded by [`Options::wal_bytes_max`].
-fn check_synced_writes(db_dir: &Path, options: &Options, synced: u64) -> Result<(), OpenError> {
+fn check_synced_writes(
+    db_dir: &Path,
+    options: &Options,
+    expected_sync: u64,
+) -> Result<(), OpenError> {
     if !db_dir.join("CURRENT").exists() {
         return Err(lost_writes_error("the database is missing".to_owned()));
     }
-    let db =
-        DB::open_cf_descriptors_read_only(&options.database(), db_dir, options.columns(), false)
-            .map_err(|error| engine_error("opening", error))?;
-    let found = last_sync(&db)?;
-    if found < synced {
+    let db = DB::open_cf_descriptors_read_only(
+        &options.database(),
+        db_dir,
+        options.column_families(),
+        false,
+    )
+    .map_err(|error| engine_error("opening", error))?;
+    let recovered_sync = last_sync(&db)?;
+    if recovered_sync < expected_sync {
         return Err(lost_writes_error(format!(
-            "recovery reached only sync {found}, but sync {synced} had succeeded"
+            "recovery reached only sync {recovered_sync}, but sync {expected_sync} had succeeded"
         )));
     }
     Ok(())

@@ -15,15 +15,15 @@ const MIB: usize = 1 << 20;
 pub struct Options {
     /// Size of the cache for table file blocks, including indexes and filters.
     pub block_cache_bytes: usize,
-    /// Total size of the memtables across all columns.
+    /// Total size of the memtables across all column families.
     pub write_buffer_bytes: usize,
     /// Maximum size of the write-ahead log. It is replayed twice at startup.
     pub wal_bytes_max: u64,
     /// Maximum number of open table files.
     pub open_files_max: i32,
-    /// Target size of a table file, which is the minimum rewritten to remove one deleted row.
+    /// Target size of a table file. Removing one deleted row rewrites at least this much.
     pub table_file_bytes: u64,
-    /// Size of the first fully sorted level, which is the minimum that each purge rewrites.
+    /// Size of the first fully sorted level. Each purge rewrites at least this much.
     pub first_level_bytes: u64,
     /// Maximum number of flush and compaction threads.
     pub background_jobs_max: i32,
@@ -49,7 +49,7 @@ const BLOCK_BYTES: usize = 8 * 1024;
 /// Size of the partitions in which filters and indexes are cached.
 const METADATA_BLOCK_BYTES: usize = 4 * 1024;
 
-/// Number of level-0 files in the log column that triggers a compaction.
+/// Number of level-0 files in the log column family that triggers a compaction.
 const LOG_COMPACTION_TRIGGER: i32 = 16;
 
 /// Fraction of a write buffer used for its key filter: about ten bits per 100-byte row.
@@ -60,8 +60,8 @@ impl Options {
         let mut options = rocksdb::Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
-        // Recovers a prefix of all batches, up to the first bad record. `rocks` then checks that
-        // the prefix is long enough.
+        // Replays the WAL up to the first corrupt record. The `rocks` module then checks that no
+        // synced write is missing.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         // Lets RocksDB detect a closed, synced WAL file that is missing or truncated.
         options.set_track_and_verify_wals_in_manifest(true);
@@ -90,7 +90,7 @@ impl Options {
         options
     }
 
-    pub(super) fn columns(&self) -> Vec<ColumnFamilyDescriptor> {
+    pub(super) fn column_families(&self) -> Vec<ColumnFamilyDescriptor> {
         let cache = Cache::new_lru_cache(self.block_cache_bytes);
         [
             // The sync marker is overwritten hundreds of times per second. This size avoids flushes
@@ -104,8 +104,8 @@ impl Options {
             options.set_target_file_size_base(self.table_file_bytes);
             options.set_max_bytes_for_level_base(self.first_level_bytes);
             if column == Column::Log {
-                // Logs are purged from the front and rarely read. By the time a late compaction
-                // runs, most rows are already deleted.
+                // Logs are purged from the front and rarely read. Compacting late means that most
+                // rows are already deleted by then.
                 options.set_level_zero_file_num_compaction_trigger(LOG_COMPACTION_TRIGGER);
                 options.set_level_zero_slowdown_writes_trigger(LOG_COMPACTION_TRIGGER * 2);
                 options.set_level_zero_stop_writes_trigger(LOG_COMPACTION_TRIGGER * 3);
@@ -116,7 +116,7 @@ impl Options {
     }
 }
 
-/// Returns a column's name in the database. These names must never change.
+/// Returns a column family's name in the database. These names must never change.
 pub(super) fn column_name(column: Column) -> &'static str {
     match column {
         Column::Node => "node",
@@ -131,13 +131,13 @@ fn column_options(cache: &Cache, write_buffer_bytes: usize) -> rocksdb::Options 
     tables.set_block_size(BLOCK_BYTES);
     // Ten bits per key: one in a hundred lookups of an unknown message id reads a block needlessly.
     tables.set_bloom_filter(10.0, false);
-    // Count these against the cache limit. Otherwise a million queued entries would use memory
-    // outside of it.
+    // Count indexes and filters against the cache limit. Otherwise a million queued entries would
+    // use memory outside of it.
     tables.set_cache_index_and_filter_blocks(true);
     tables.set_pin_l0_filter_and_index_blocks_in_cache(true);
     // Cache filters in small partitions. The filter of an entire table file is larger than a cache
-    // shard, so with a few hundred thousand entries, every lookup reread and verified the filter,
-    // and accepting messages became ten times slower.
+    // shard. Without partitions, with a few hundred thousand entries, every lookup reread and
+    // verified the filter, and accepting messages became ten times slower.
     tables.set_partition_filters(true);
     tables.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     tables.set_metadata_block_size(METADATA_BLOCK_BYTES);

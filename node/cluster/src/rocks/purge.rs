@@ -1,12 +1,13 @@
 //! Purges deleted messages from every file. The cost depends on what was deleted.
 //!
-//! A deletion only hides a row. Its bytes remain in the WAL until all columns have flushed their
-//! rows from that WAL file, and in table files until a compaction has pushed the tombstone down to
-//! them. Only [tracked ranges](super::deleted_ranges) are compacted, and RocksDB first checks
-//! whether a file has any rows there. Entries are removed with `SingleDelete`, so an entry that is
-//! written and deleted within one memtable leaves neither a row nor a tombstone. That leaves only
-//! messages that reached table files before they were deleted, and the adjacent files. Receipts and
-//! outbox rows are purged the same way, because they contain user names.
+//! A deletion only hides a row. Its bytes remain in the WAL until all column families have flushed
+//! their rows from that WAL file, and in table files until a compaction has pushed the tombstone
+//! down to them. Only [tracked ranges](super::deleted_ranges) are compacted, and RocksDB first
+//! checks whether a file has any rows there. Entries are removed with `SingleDelete`, so an entry
+//! that is written and deleted within one memtable leaves neither a row nor a tombstone. A purge
+//! therefore rewrites only the table files that messages reached before they were deleted, and the
+//! adjacent files. Receipts and outbox rows are purged the same way, because they contain user
+//! names.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,30 +23,30 @@ use roost_state::storage::keys::Key;
 use super::deleted_ranges::PurgeRange;
 use super::{Column, Engine, Error, PurgeStats, engine_error, write_error};
 
-/// Maximum number of times that all columns are flushed. After that, the old WAL files are deleted
-/// or about to be.
+/// Maximum number of times that all column families are flushed. After that, the old WAL files are
+/// deleted or about to be.
 const FLUSHES_MAX: u32 = 3;
 /// Maximum number of polls for the deletion of obsolete files, which RocksDB deletes in the
 /// background.
 const CHECKS_MAX: u32 = 500;
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum number of such polls while a snapshot is open. A reader pins its files until it
-/// finishes.
+/// Maximum number of polls for the deletion of obsolete files while a snapshot is open. A reader
+/// pins its files until it finishes.
 const PINNED_CHECKS_MAX: u32 = 25;
 
 pub(super) fn purge(engine: &Engine, db_dir: &Path) -> Result<PurgeStats, Error> {
     engine.pinned_files.lock().retain(|file| file.exists());
-    if !engine.pinned_files.lock().is_empty() && engine.views.has_any() {
+    if !engine.pinned_files.lock().is_empty() && engine.snapshots.has_any() {
         // Only the pinned files remain. Rewriting the same rows again would not remove them.
         return Ok(PurgeStats {
-            deferred: engine.deleted.ranges(),
+            deferred: engine.deleted_ranges.ranges(),
             ..PurgeStats::default()
         });
     }
-    let (purging, waiting) = engine.deleted.begin_purge(engine.views.oldest());
+    let (purging, deferred_count) = engine.deleted_ranges.begin_purge(engine.snapshots.oldest());
     if purging.is_empty() {
         return Ok(PurgeStats {
-            deferred: waiting,
+            deferred: deferred_count,
             ..PurgeStats::default()
         });
     }
@@ -55,11 +56,11 @@ pub(super) fn purge(engine: &Engine, db_dir: &Path) -> Result<PurgeStats, Error>
             rewritten_bytes,
             is_pinned: true,
         }) => {
-            let waiting = waiting + purging.len();
-            engine.deleted.abort_purge(purging);
+            let deferred_count = deferred_count + purging.len();
+            engine.deleted_ranges.abort_purge(purging);
             Ok(PurgeStats {
                 ranges: 0,
-                deferred: waiting,
+                deferred: deferred_count,
                 rewritten_bytes,
             })
         }
@@ -67,7 +68,7 @@ pub(super) fn purge(engine: &Engine, db_dir: &Path) -> Result<PurgeStats, Error>
             rewritten_bytes, ..
         }) => {
             engine
-                .deleted
+                .deleted_ranges
                 .finish_purge(&purging, |batch| engine.write(&batch))
                 .map_err(|error| write_error("recording purged ranges", error))?;
             if purging.iter().any(PurgeRange::is_erased_user) {
@@ -76,12 +77,12 @@ pub(super) fn purge(engine: &Engine, db_dir: &Path) -> Result<PurgeStats, Error>
             }
             Ok(PurgeStats {
                 ranges: purging.len(),
-                deferred: waiting,
+                deferred: deferred_count,
                 rewritten_bytes,
             })
         }
         Err(error) => {
-            engine.deleted.abort_purge(purging);
+            engine.deleted_ranges.abort_purge(purging);
             Err(error)
         }
     }
@@ -99,10 +100,10 @@ fn remove_from_files(
     db_dir: &Path,
     ranges: &[(Column, Range<Bytes>)],
 ) -> Result<RemovalResult, Error> {
-    let mut old = flush_wal_to_tables(engine, db_dir)?;
-    old.append(&mut engine.pinned_files.lock());
+    let mut obsolete_files = flush_wal_to_tables(engine, db_dir)?;
+    obsolete_files.append(&mut engine.pinned_files.lock());
     let errors_before = background_errors(engine)?;
-    let before = table_files(engine)?;
+    let tables_before = table_files(engine)?;
     for (column, range) in ranges {
         compact(engine, *column, range);
     }
@@ -113,13 +114,17 @@ fn remove_from_files(
             message: "a compaction failed; see RocksDB's log".to_owned(),
         });
     }
-    let after = table_files(engine)?;
-    let deleted = before.keys().filter(|name| !after.contains_key(*name));
-    old.extend(deleted.map(|name| db_dir.join(name.trim_start_matches('/'))));
-    let deleted = wait_until_deleted(engine, old)?;
-    let new = after.iter().filter(|(name, _)| !before.contains_key(*name));
+    let tables_after = table_files(engine)?;
+    let deleted = tables_before
+        .keys()
+        .filter(|name| !tables_after.contains_key(*name));
+    obsolete_files.extend(deleted.map(|name| db_dir.join(name.trim_start_matches('/'))));
+    let deleted = wait_until_deleted(engine, obsolete_files)?;
+    let new_tables = tables_after
+        .iter()
+        .filter(|(name, _)| !tables_before.contains_key(*name));
     Ok(RemovalResult {
-        rewritten_bytes: new.map(|(_, bytes)| bytes).sum(),
+        rewritten_bytes: new_tables.map(|(_, bytes)| bytes).sum(),
         is_pinned: !deleted,
     })
 }
@@ -127,35 +132,35 @@ fn remove_from_files(
 /// Flushes all rows from the WAL to table files, and returns the WAL files that are about to be
 /// deleted.
 ///
-/// RocksDB deletes a WAL file once no column needs it. A column with an empty memtable releases the
-/// file only when another column starts a new one, and not even then while the first column is
-/// being flushed for another reason. The file would then remain until that column's next flush. One
-/// column therefore always gets a new row and is flushed last, and the sequence is repeated while
-/// any file remains.
+/// RocksDB deletes a WAL file once no column family needs it. A column family with an empty
+/// memtable releases the file only when another family starts a new WAL file, and only if it is not
+/// already being flushed for another reason. Otherwise the file would remain until that family's
+/// next flush. One column family therefore always gets a new row and is flushed last, and the
+/// sequence is repeated while any old file remains.
 fn flush_wal_to_tables(engine: &Engine, db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
-    let mut old = wal_files(db_dir)?;
+    let mut obsolete_files = wal_files(db_dir)?;
     for _ in 0..FLUSHES_MAX {
         flush(engine, Column::Log)?;
         flush(engine, Column::State)?;
         // Delete a row that never exists: a new write that leaves nothing behind.
         let unused_key = Key::DeletedRange(Column::Node, b"").encode();
-        let touched = engine.db.delete_cf(engine.family(Column::Node), unused_key);
-        touched.map_err(|error| write_error("flushing", error))?;
+        let result = engine.db.delete_cf(engine.family(Column::Node), unused_key);
+        result.map_err(|error| write_error("flushing", error))?;
         flush(engine, Column::Node)?;
-        old.retain(|file| file.exists());
-        if old.is_empty() {
+        obsolete_files.retain(|file| file.exists());
+        if obsolete_files.is_empty() {
             break;
         }
         thread::sleep(CHECK_INTERVAL);
     }
-    Ok(old)
+    Ok(obsolete_files)
 }
 
 fn flush(engine: &Engine, column: Column) -> Result<(), Error> {
-    let mut wait = FlushOptions::default();
-    wait.set_wait(true);
-    let flushed = engine.db.flush_cf_opt(engine.family(column), &wait);
-    flushed.map_err(|error| write_error("flushing", error))
+    let mut options = FlushOptions::default();
+    options.set_wait(true);
+    let result = engine.db.flush_cf_opt(engine.family(column), &options);
+    result.map_err(|error| write_error("flushing", error))
 }
 
 fn compact(engine: &Engine, column: Column, range: &Range<Bytes>) {
@@ -177,8 +182,8 @@ fn last_before(end: &[u8]) -> Vec<u8> {
     const MAX_SUFFIX: [u8; 16] = [u8::MAX; 16];
     match end.split_last() {
         None => Vec::new(),
-        Some((0, before)) => before.to_vec(),
-        Some((last, before)) => [before, &[last - 1], &MAX_SUFFIX].concat(),
+        Some((0, prefix)) => prefix.to_vec(),
+        Some((last, prefix)) => [prefix, &[last - 1], &MAX_SUFFIX].concat(),
     }
 }
 
@@ -225,7 +230,7 @@ fn wait_until_deleted(engine: &Engine, mut files: Vec<PathBuf>) -> Result<bool, 
         if files.is_empty() {
             return Ok(true);
         }
-        if checks >= PINNED_CHECKS_MAX && engine.views.has_any() {
+        if checks >= PINNED_CHECKS_MAX && engine.snapshots.has_any() {
             *engine.pinned_files.lock() = files;
             return Ok(false);
         }

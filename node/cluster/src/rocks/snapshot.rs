@@ -42,7 +42,7 @@ struct SnapshotGuard {
 
 impl Drop for SnapshotGuard {
     fn drop(&mut self) {
-        self.engine.views.0.lock().live.remove(&self.number);
+        self.engine.snapshots.0.lock().live.remove(&self.number);
     }
 }
 
@@ -87,8 +87,8 @@ impl OwnedSnapshot {
     pub(super) fn new(engine: Arc<Engine>) -> Self {
         // Without this pause, a deletion could be recorded before this snapshot but written after
         // it, and the purge would not wait for the snapshot.
-        let pause = engine.deleted.pause();
-        let number = engine.views.register();
+        let pause = engine.deleted_ranges.pause();
+        let number = engine.snapshots.register();
         let cell = Cell::new(Arc::clone(&engine), |engine| engine.db.snapshot());
         drop(pause);
         let _number = SnapshotGuard { engine, number };

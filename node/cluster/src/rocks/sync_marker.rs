@@ -115,7 +115,8 @@ fn decode(slot: [u8; SLOT_BYTES]) -> Option<u64> {
     (encode(number) == slot).then_some(number)
 }
 
-/// Inverted CRC: with the plain one, an empty page might be a valid zero.
+/// Returns the inverted CRC. With a plain CRC, a zeroed page might pass as a valid slot that holds
+/// zero.
 fn checksum(number: &[u8]) -> u32 {
     !crc32c::crc32c(number)
 }

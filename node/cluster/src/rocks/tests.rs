@@ -1,5 +1,5 @@
-//! Crashes are simulated by copying the data directory while the store is open, which is exactly
-//! what a process kill leaves behind.
+//! Tests of the RocksDB store. Crashes are simulated by copying the data directory while the store
+//! is open, which captures exactly what a process kill leaves behind.
 
 #![allow(clippy::unwrap_used)]
 
@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
-use roost_base::types::{DeviceId, ReplicaId, UserHash};
-use roost_state::storage::keys::Home;
+use roost_base::ids::{DeviceId, ReplicaId, UserHash};
+use roost_state::storage::keys::StatePrefix;
 use roost_state::storage::memory::MemoryStore;
 use tempfile::TempDir;
 
@@ -101,7 +101,7 @@ fn both_stores_behave_identically() {
             put(store, Column::State, key, key.as_bytes());
         }
         put(store, Column::Log, "b", b"other");
-        let frozen = store.snapshot();
+        let snapshot = store.snapshot();
         let mut batch = Batch::default();
         batch.delete(Column::State, "a");
         batch.put(Column::State, "c", "overwritten in the same batch");
@@ -113,18 +113,18 @@ fn both_stores_behave_identically() {
 
         assert_eq!(keys(store, Column::State), ["b", "d", "e"]);
         assert_eq!(keys(store, Column::Log), ["b"]);
-        assert_eq!(keys(&*frozen, Column::State), ["a", "b", "c", "d"]);
+        assert_eq!(keys(&*snapshot, Column::State), ["a", "b", "c", "d"]);
         let get = |read: &dyn Read, key: &str| read.get(Column::State, key.as_bytes()).unwrap();
         assert_eq!(get(store, "c"), None);
-        assert_eq!(get(&*frozen, "c"), Some("c".into()));
+        assert_eq!(get(&*snapshot, "c"), Some("c".into()));
         let range = Bytes::from("b")..Bytes::from("e");
         let in_range = store.scan(Column::State, range);
         assert_eq!(
             in_range.map(|row| row.unwrap().0).collect::<Vec<_>>(),
             ["b", "d"]
         );
-        let backwards = Bytes::from("e")..Bytes::from("b");
-        assert_eq!(store.scan(Column::State, backwards).count(), 0);
+        let inverted_range = Bytes::from("e")..Bytes::from("b");
+        assert_eq!(store.scan(Column::State, inverted_range).count(), 0);
         store.purge().unwrap();
         assert_eq!(keys(store, Column::State), ["b", "d", "e"]);
     }
@@ -161,13 +161,13 @@ fn sync_count_resumes_from_database() {
     };
     let store = open(dir.path()).unwrap();
     let marker = dir.path().join("SYNCED");
-    let older = fs::read(&marker).unwrap();
+    let old_marker = fs::read(&marker).unwrap();
     for _ in 0..5 {
         store.sync().unwrap();
     }
     let before = last(&store);
     drop(store);
-    fs::write(&marker, older).unwrap();
+    fs::write(&marker, old_marker).unwrap();
     assert_eq!(last(&open(dir.path()).unwrap()), before + 1);
 }
 
@@ -177,11 +177,11 @@ fn directory_stays_locked_until_last_snapshot_is_dropped() {
     let store = open(dir.path()).unwrap();
     put(&store, Column::Node, "a", b"");
     assert!(matches!(open(dir.path()), Err(OpenError::InUse(_))));
-    let frozen = store.snapshot();
+    let snapshot = store.snapshot();
     drop(store);
-    assert!(frozen.get(Column::Node, b"a").unwrap().is_some());
+    assert!(snapshot.get(Column::Node, b"a").unwrap().is_some());
     assert!(matches!(open(dir.path()), Err(OpenError::InUse(_))));
-    drop(frozen);
+    drop(snapshot);
     assert!(open(dir.path()).is_ok());
 }
 
@@ -195,8 +195,8 @@ struct WalFixture {
 
 const SYNCED_ROWS: usize = 30;
 const UNSYNCED_ROWS: usize = 40;
-/// Size of a sync marker in the WAL: record header (7), batch header (12), tag, column, key and
-/// value.
+/// Size of a sync marker in the WAL: record header (7), batch header (12), tag, column family, key
+/// and value.
 const LAST_RECORD_BYTES: usize = 7 + 12 + 2 + 2 + 8;
 
 fn wal_fixture() -> WalFixture {
@@ -258,19 +258,20 @@ fn corrupt_synced_writes_are_rejected_and_left_untouched() {
     assert!(open(dir.path()).is_ok(), "the intact store opens");
 }
 
-/// A torn tail is recovered from: flipped bits, truncation and zeroed pages after the synced part.
+/// The store recovers from a torn tail: flipped bits, truncation and zeroed pages after the synced
+/// part.
 #[test]
 fn corruption_after_last_sync_is_treated_as_torn_tail() {
     let fixture = wal_fixture();
     let end = fs::metadata(&fixture.wal).unwrap().len() as usize;
-    let tear = |damage_wal: &dyn Fn(&Path)| {
+    let tear = |corrupt_wal: &dyn Fn(&Path)| {
         let (dir, wal) = fixture.copy();
-        damage_wal(&wal);
+        corrupt_wal(&wal);
         let store = open(dir.path()).unwrap();
         let keys = keys(&store, Column::State);
         let synced = keys.iter().filter(|key| key.starts_with("synced")).count();
         assert_eq!(synced, SYNCED_ROWS);
-        // The remaining unsynced rows are a prefix.
+        // The unsynced rows that survive are the earliest ones, without gaps.
         for (row, key) in keys[SYNCED_ROWS..].iter().enumerate() {
             assert_eq!(*key, format!("unsynced {row:02}"));
         }
@@ -324,18 +325,19 @@ fn rejects_hole_between_records() {
     put(&store, Column::State, "a", b"");
     store.sync().unwrap();
     let hole = fs::metadata(&wal_files(dir.path())[0]).unwrap().len() as usize;
-    // Fill the block: header, batch header, tag, column, key and lengths take another 26 bytes.
+    // Fill the block: header, batch header, tag, column family, key and lengths take another 26
+    // bytes.
     put(&store, Column::State, "b", &vec![7; 32 * 1024 - hole - 27]);
     store.sync().unwrap();
     put(&store, Column::State, "c", b"");
     store.sync().unwrap();
-    let corrupt = crash_image(dir.path());
-    let wal = &wal_files(corrupt.path())[0];
+    let corrupt_dir = crash_image(dir.path());
+    let wal = &wal_files(corrupt_dir.path())[0];
     let mut bytes = fs::read(wal).unwrap();
     bytes[hole..32 * 1024].fill(0);
     assert!(bytes.len() > 32 * 1024);
     fs::write(wal, bytes).unwrap();
-    assert!(is_corrupt(&open(corrupt.path())));
+    assert!(is_corrupt(&open(corrupt_dir.path())));
 }
 
 #[test]
@@ -359,8 +361,8 @@ fn rejects_truncated_or_missing_synced_wal() {
     assert!(is_corrupt(&open(dir.path())));
 }
 
-/// Corruption in an older WAL file is also rejected when only some columns have been flushed. Each
-/// file in turn gets a bit flipped in the middle, or is removed.
+/// Corruption in an older WAL file is also rejected when only some column families have been
+/// flushed. Each file in turn gets a bit flipped in the middle, or is removed.
 #[test]
 fn rejects_corruption_in_any_wal_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -371,7 +373,7 @@ fn rejects_corruption_in_any_wal_file() {
             put(&store, Column::State, &format!("{round}-{row}"), &[1; 100]);
             store.sync().unwrap();
         }
-        // Start a new WAL file; the log column still needs the old one.
+        // Start a new WAL file; the log column family still needs the old one.
         let state = store.engine.family(Column::State);
         store.engine.db.flush_cf(state).unwrap();
     }
@@ -380,16 +382,19 @@ fn rejects_corruption_in_any_wal_file() {
     let count = wal_files(dir.path()).len();
     assert!(count >= 3, "{count} WAL files");
     for index in 0..count {
-        let corrupt = crash_image(dir.path());
-        let wal = &wal_files(corrupt.path())[index];
+        let corrupt_dir = crash_image(dir.path());
+        let wal = &wal_files(corrupt_dir.path())[index];
         let middle = fs::metadata(wal).unwrap().len() as usize / 2;
         flip_bit(wal, middle, 0);
-        assert!(is_corrupt(&open(corrupt.path())), "flip in WAL {index}");
+        assert!(is_corrupt(&open(corrupt_dir.path())), "flip in WAL {index}");
         fs::remove_file(wal).unwrap();
-        assert!(is_corrupt(&open(corrupt.path())), "WAL {index} removed");
+        assert!(is_corrupt(&open(corrupt_dir.path())), "WAL {index} removed");
     }
-    let intact = crash_image(dir.path());
-    assert_eq!(keys(&open(intact.path()).unwrap(), Column::Log).len(), 31);
+    let intact_dir = crash_image(dir.path());
+    assert_eq!(
+        keys(&open(intact_dir.path()).unwrap(), Column::Log).len(),
+        31
+    );
 }
 
 #[test]
@@ -411,7 +416,7 @@ fn rejects_corruption_in_table_file() {
     ));
 }
 
-const HOME: Home = Home {
+const STATE_PREFIX: StatePrefix = StatePrefix {
     replica: ReplicaId(1),
     generation: 0,
 };
@@ -447,18 +452,18 @@ impl Bodies {
             let parts = [&body[20..36], &body[body.len() - 100..][..16]];
             needles.extend(parts.map(|part| (part, *index)));
         }
-        let mut found: BTreeSet<u64> = BTreeSet::new();
+        let mut found_indexes: BTreeSet<u64> = BTreeSet::new();
         for file in files(dir) {
             let bytes = fs::read(file).unwrap();
-            found.extend(bytes.windows(16).filter_map(|window| needles.get(window)));
+            found_indexes.extend(bytes.windows(16).filter_map(|window| needles.get(window)));
         }
-        found.len()
+        found_indexes.len()
     }
 }
 
 /// Returns the key of an entry, with eight entries per user.
 fn entry(index: u64) -> Bytes {
-    Key::Entry(HOME, &format!("{:06}", index / 8), index % 8 + 1).encode()
+    Key::Entry(STATE_PREFIX, &format!("{:06}", index / 8), index % 8 + 1).encode()
 }
 
 fn delete(store: &RocksStore, entries: impl IntoIterator<Item = u64>) {
@@ -495,17 +500,19 @@ fn get_many_matches_individual_gets() {
     let store = open(dir.path()).unwrap();
     let sender = |index: u64| {
         let hash = |number: u64| UserHash(u128::from(number).to_be_bytes());
-        Key::Sender(HOME, hash(index / 8), hash(index), DeviceId(1)).encode()
+        Key::Sender(STATE_PREFIX, hash(index / 8), hash(index), DeviceId(1)).encode()
     };
-    let mut requested: Vec<Bytes> = (0..ROWS)
+    let mut requested_keys: Vec<Bytes> = (0..ROWS)
         .flat_map(|index| [entry(index), sender(index)])
         .collect();
-    requested.sort_unstable();
+    requested_keys.sort_unstable();
     let assert_same = |phase: &str| {
-        let one_by_one = requested.iter().map(|key| store.get(Column::State, key));
+        let one_by_one = requested_keys
+            .iter()
+            .map(|key| store.get(Column::State, key));
         let one_by_one: Vec<_> = one_by_one.map(Result::unwrap).collect();
         assert!(one_by_one.iter().any(Option::is_some) && one_by_one.iter().any(Option::is_none));
-        let batched = store.get_many(Column::State, &requested).unwrap();
+        let batched = store.get_many(Column::State, &requested_keys).unwrap();
         assert_eq!(batched, one_by_one, "{phase}");
     };
     for round in 0..5u64 {
@@ -533,7 +540,7 @@ fn get_many_matches_individual_gets() {
     assert_same("on the last level");
 }
 
-/// Returns the table files of the state column, with their sizes in bytes.
+/// Returns the table files of the state column family, with their sizes in bytes.
 fn state_files(store: &RocksStore) -> BTreeMap<String, u64> {
     let files = store.engine.db.live_files().unwrap().into_iter();
     let files = files.filter(|file| file.column_family_name == options::column_name(Column::State));
@@ -556,31 +563,33 @@ fn purged_rows_are_in_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     let mut bodies = Bodies::random(200, 500);
-    let log = |index| Key::LogEntry(HOME.replica, index).encode();
+    let log = |index| Key::LogEntry(STATE_PREFIX.replica, index).encode();
     bodies.put(&store, Column::Log, log);
-    let later = Bodies(bodies.0.split_off(&100));
+    let later_bodies = Bodies(bodies.0.split_off(&100));
     bodies.put(&store, Column::State, entry);
-    // Half of them in table files on the last level, half in the WAL.
+    // Put half of the bodies in table files on the last level, and half in the WAL.
     compact_all(&store);
-    later.put(&store, Column::State, entry);
-    bodies.0.extend(later.0);
+    later_bodies.put(&store, Column::State, entry);
+    bodies.0.extend(later_bodies.0);
     store.sync().unwrap();
     assert_eq!(bodies.count_in_files(dir.path()), 200);
     let mut batch = Batch::default();
-    batch.delete_range(Column::Log, keys::log_entries(HOME.replica, 0..200));
+    batch.delete_range(Column::Log, keys::log_entries(STATE_PREFIX.replica, 0..200));
     store.write(batch).unwrap();
     delete(&store, 0..190);
     assert_eq!(bodies.count_in_files(dir.path()), 200);
-    let purged = store.purge().unwrap();
+    let stats = store.purge().unwrap();
     assert_eq!(
-        (purged.ranges, purged.deferred),
+        (stats.ranges, stats.deferred),
         (1 + 190_usize.div_ceil(8), 0)
     );
-    let retained = Bodies(bodies.0.split_off(&190));
+    let retained_bodies = Bodies(bodies.0.split_off(&190));
     assert_eq!(bodies.count_in_files(dir.path()), 0);
-    assert_eq!(retained.count_in_files(dir.path()), 10);
+    assert_eq!(retained_bodies.count_in_files(dir.path()), 10);
     assert_eq!(
-        store.scan(Column::State, keys::home_range(HOME)).count(),
+        store
+            .scan(Column::State, keys::generation_range(STATE_PREFIX))
+            .count(),
         10
     );
     // A second call has nothing to do.
@@ -603,7 +612,7 @@ fn purge_does_not_rewrite_untouched_queues() {
 
     let removed: Vec<u64> = (1_000..1_010).chain(4_000..4_003).collect();
     delete(&store, removed.clone());
-    let purged = store.purge().unwrap();
+    let stats = store.purge().unwrap();
     let after = state_files(&store);
     let unchanged_bytes: u64 = before
         .iter()
@@ -612,18 +621,20 @@ fn purge_does_not_rewrite_untouched_queues() {
         .sum();
     assert!(
         unchanged_bytes * 10 > bytes * 9,
-        "{unchanged_bytes} of {bytes} bytes unchanged, {purged:?}"
+        "{unchanged_bytes} of {bytes} bytes unchanged, {stats:?}"
     );
-    assert!(purged.rewritten_bytes * 10 < bytes, "{purged:?}");
-    let deleted = Bodies(
+    assert!(stats.rewritten_bytes * 10 < bytes, "{stats:?}");
+    let deleted_bodies = Bodies(
         removed
             .iter()
             .map(|index| (*index, bodies.0[index].clone()))
             .collect(),
     );
-    assert_eq!(deleted.count_in_files(dir.path()), 0);
+    assert_eq!(deleted_bodies.count_in_files(dir.path()), 0);
     assert_eq!(
-        store.scan(Column::State, keys::home_range(HOME)).count(),
+        store
+            .scan(Column::State, keys::generation_range(STATE_PREFIX))
+            .count(),
         6_000 - 13
     );
 }
@@ -637,7 +648,7 @@ fn short_lived_entries_cause_no_rewrites() {
     Bodies::random(6_000, 1_000).put(&store, Column::State, entry);
     compact_all(&store);
     let before = state_files(&store);
-    let short_lived = |index: u64| Key::Entry(HOME, &format!("{index:06}"), 9).encode();
+    let short_lived = |index: u64| Key::Entry(STATE_PREFIX, &format!("{index:06}"), 9).encode();
     let bodies = Bodies::random(750, 200);
     bodies.put(&store, Column::State, short_lived);
     store.sync().unwrap();
@@ -647,8 +658,8 @@ fn short_lived_entries_cause_no_rewrites() {
         batch.delete(Column::State, short_lived(index));
         store.write(batch).unwrap();
     }
-    let purged = store.purge().unwrap();
-    assert_eq!(purged.ranges, 750);
+    let stats = store.purge().unwrap();
+    assert_eq!(stats.ranges, 750);
     assert_eq!(bodies.count_in_files(dir.path()), 0);
     let after = state_files(&store);
     let removed: Vec<_> = before
@@ -658,8 +669,8 @@ fn short_lived_entries_cause_no_rewrites() {
     assert!(removed.is_empty(), "{removed:?} were rewritten");
 }
 
-/// Each value reports the usage of its own limit, as 4 MB of bodies move from the memtable and WAL
-/// into table files, are read, and are partly deleted.
+/// Each usage figure tracks its own resource as 4 MB of bodies move from the memtable and WAL into
+/// table files, are read, and are partly deleted.
 #[test]
 fn usage_tracks_bytes_through_memtable_wal_and_cache() {
     const BYTES: u64 = 4_000_000;
@@ -683,25 +694,30 @@ fn usage_tracks_bytes_through_memtable_wal_and_cache() {
     assert_eq!(after_write.wal_bytes, on_disk);
 
     compact_all(&store);
-    let flushed = store.usage().unwrap();
-    assert!(flushed.write_buffer_bytes < BYTES / 2, "{flushed:?}");
+    let after_flush = store.usage().unwrap();
+    assert!(
+        after_flush.write_buffer_bytes < BYTES / 2,
+        "{after_flush:?}"
+    );
     assert_eq!(
-        store.scan(Column::State, keys::home_range(HOME)).count(),
+        store
+            .scan(Column::State, keys::generation_range(STATE_PREFIX))
+            .count(),
         400
     );
-    let read = store.usage().unwrap();
+    let after_read = store.usage().unwrap();
     assert!(
-        read.block_cache_bytes > flushed.block_cache_bytes + BYTES / 2,
-        "{flushed:?}, {read:?}"
+        after_read.block_cache_bytes > after_flush.block_cache_bytes + BYTES / 2,
+        "{after_flush:?}, {after_read:?}"
     );
 
     // The entries of four users.
     delete(&store, 0..32);
     assert_eq!(store.usage().unwrap().deleted_ranges, 4);
     store.purge().unwrap();
-    let purged = store.usage().unwrap();
-    assert_eq!(purged.deleted_ranges, 0);
-    assert!(purged.wal_bytes < BYTES / 2, "{purged:?}");
+    let after_purge = store.usage().unwrap();
+    assert_eq!(after_purge.deleted_ranges, 0);
+    assert!(after_purge.wal_bytes < BYTES / 2, "{after_purge:?}");
 }
 
 /// A deletion is still purged after a crash between the deletion and the purge.
@@ -741,11 +757,11 @@ fn files_pinned_by_scan_are_purged_afterward() {
     compact_all(&store);
     delete(&store, 0..8);
     let view = store.snapshot();
-    let mut rows = view.scan(Column::State, keys::home_range(HOME));
+    let mut rows = view.scan(Column::State, keys::generation_range(STATE_PREFIX));
     assert!(rows.next().unwrap().is_ok());
     for _ in 0..2 {
-        let purged = store.purge().unwrap();
-        assert_eq!((purged.ranges, purged.deferred), (0, 1));
+        let stats = store.purge().unwrap();
+        assert_eq!((stats.ranges, stats.deferred), (0, 1));
     }
     drop(rows);
     drop(view);
@@ -764,11 +780,11 @@ fn rows_pinned_by_snapshot_are_purged_after_drop() {
     let view = store.snapshot();
     delete(&store, 0..8);
     let _later = store.snapshot();
-    let blocked = PurgeStats {
+    let deferred_stats = PurgeStats {
         deferred: 1,
         ..PurgeStats::default()
     };
-    assert_eq!(store.purge().unwrap(), blocked);
+    assert_eq!(store.purge().unwrap(), deferred_stats);
     assert!(view.get(Column::State, &entry(3)).unwrap().is_some());
     drop(view);
     assert_eq!(store.purge().unwrap().ranges, 1);

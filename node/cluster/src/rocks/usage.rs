@@ -1,7 +1,8 @@
 //! Resource usage of the database, relative to its limits.
 //!
-//! Without a column name, RocksDB reports on its default column, which has its own cache and memory
-//! and holds none of Roost's rows. Every query therefore specifies a column.
+//! Without a column family name, RocksDB reports on its default column family, which has its own
+//! cache and memory and holds none of Roost's rows. Every query therefore specifies a column
+//! family.
 
 use std::path::Path;
 
@@ -21,11 +22,11 @@ pub(super) fn measure(engine: &Engine, db_dir: &Path) -> Result<StoreUsage, Erro
         wal_bytes += file.metadata().map_or(0, |metadata| metadata.len());
     }
     Ok(StoreUsage {
-        // All columns share one cache.
+        // All column families share one cache.
         block_cache_bytes: property(engine, Column::State, properties::BLOCK_CACHE_USAGE)?,
         write_buffer_bytes,
         wal_bytes,
-        deleted_ranges: engine.deleted.ranges(),
+        deleted_ranges: engine.deleted_ranges.ranges(),
     })
 }
 

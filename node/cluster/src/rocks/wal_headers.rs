@@ -9,9 +9,9 @@
 //! - An all-zero header makes the reader silently skip the rest of the block and continue with the
 //!   next.
 //!
-//! Roost writes neither. [`patch`] gives such a header a type that no version knows. Its checksum
-//! then fails, and recovery stops there as it does at any corrupt record.
-//! [`PatchedHeaders::restore`] restores the original types.
+//! Roost never writes either kind. [`patch`] changes the type of these headers to one that no
+//! RocksDB version knows. The record's checksum then fails, and recovery stops there as it does at
+//! any corrupt record. [`PatchedHeaders::restore`] restores the original types.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -29,7 +29,7 @@ pub(crate) struct PatchedHeaders(Vec<Header>);
 struct Header {
     file: PathBuf,
     type_offset: u64,
-    original: u8,
+    original_type: u8,
 }
 
 /// Scans all WAL and MANIFEST files for headers that would hang or mislead RocksDB, and changes
@@ -56,7 +56,7 @@ pub(crate) fn patch(db_dir: &Path) -> io::Result<PatchedHeaders> {
 impl PatchedHeaders {
     /// Restores the original types, so that a rejected directory is unchanged.
     pub(crate) fn restore(self) -> io::Result<()> {
-        self.write(|header| header.original)
+        self.write(|header| header.original_type)
     }
 
     fn scan_file(&mut self, path: &Path, is_bad: impl Fn(&[u8]) -> bool) -> io::Result<()> {
@@ -75,7 +75,7 @@ impl PatchedHeaders {
                 self.0.push(Header {
                     file: path.to_owned(),
                     type_offset: block_offset + offset as u64,
-                    original,
+                    original_type: original,
                 });
             }
             block_offset += block.len() as u64;
@@ -95,12 +95,12 @@ impl PatchedHeaders {
 /// the rest of a block after a bad record, so one header per block is enough. Checksums are left to
 /// the reader.
 fn first_bad_type(block: &[u8], is_bad: impl Fn(&[u8]) -> bool) -> Option<(usize, u8)> {
-    let mut at = 0;
-    while let Some(header) = block.get(at..at + HEADER_BYTES) {
+    let mut offset = 0;
+    while let Some(header) = block.get(offset..offset + HEADER_BYTES) {
         if is_bad(header) {
-            return Some((at + TYPE_OFFSET, header[TYPE_OFFSET]));
+            return Some((offset + TYPE_OFFSET, header[TYPE_OFFSET]));
         }
-        at += HEADER_BYTES + payload_bytes(header);
+        offset += HEADER_BYTES + payload_bytes(header);
     }
     None
 }
@@ -132,26 +132,26 @@ mod tests {
     }
 
     /// Builds a block that ends in a trailer too short for a header, followed by a second block.
-    fn file(second: &[u8]) -> Vec<u8> {
+    fn file(second_block: &[u8]) -> Vec<u8> {
         let mut bytes = vec![9, 9, 9, 9];
         bytes.extend(((BLOCK_BYTES - HEADER_BYTES - 5) as u16).to_le_bytes());
         bytes.push(1);
         bytes.resize(BLOCK_BYTES - 5, 1);
         bytes.resize(BLOCK_BYTES, 0);
-        bytes.extend_from_slice(second);
+        bytes.extend_from_slice(second_block);
         bytes
     }
 
     #[test]
     fn bad_headers_are_patched_and_restored() {
         let dir = tempfile::tempdir().unwrap();
-        let check = |name: &str, second: Vec<u8>, changed: Option<usize>| {
+        let check = |name: &str, second_block: Vec<u8>, patched_offset: Option<usize>| {
             let path = dir.path().join(name);
-            let bytes = file(&second);
+            let bytes = file(&second_block);
             fs::write(&path, &bytes).unwrap();
             let patched = patch(dir.path()).unwrap();
             let mut expected = bytes.clone();
-            if let Some(at) = changed {
+            if let Some(at) = patched_offset {
                 expected[BLOCK_BYTES + at] = UNKNOWN_TYPE;
             }
             assert!(fs::read(&path).unwrap() == expected, "{name}");

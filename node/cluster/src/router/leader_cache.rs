@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use roost_base::failure_detector::ResponseTracker;
-use roost_base::types::{NodeId, ShardId};
+use roost_base::ids::{NodeId, ShardId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -17,13 +17,13 @@ const SKIP_ATTEMPTS: usize = 2;
 /// This node's view of the leaders of all shards.
 pub(super) struct LeaderCache {
     replicas: Arc<Replicas>,
-    /// See [`Peers::lost`](crate::peer::Peers::lost).
-    lost: watch::Receiver<BTreeSet<NodeId>>,
+    /// See [`Peers::unreachable_nodes`](crate::peer::Peers::unreachable_nodes).
+    unreachable_nodes: watch::Receiver<BTreeSet<NodeId>>,
     /// The node that last responded as each shard's leader; only a hint.
     pub(super) hints: Mutex<BTreeMap<ShardId, NodeId>>,
     /// The shards with pending requests, plus those that were unresponsive when their last request
-    /// was abandoned, so that the next request knows this from the start. Bounded by the number of
-    /// shards.
+    /// was abandoned, so that the next request knows immediately that the shard is unresponsive.
+    /// Bounded by the number of shards.
     pending: Mutex<BTreeMap<ShardId, PendingRequests>>,
 }
 
@@ -36,7 +36,7 @@ struct PendingRequests {
 impl LeaderCache {
     pub(super) fn new(replicas: Arc<Replicas>) -> Self {
         Self {
-            lost: replicas.peers.unreachable_nodes(),
+            unreachable_nodes: replicas.peers.unreachable_nodes(),
             replicas,
             hints: Mutex::default(),
             pending: Mutex::default(),
@@ -69,7 +69,7 @@ impl LeaderCache {
     }
 
     /// Returns the next node to try: the known leader, otherwise the shard's replicas in
-    /// round-robin order. A node that fails `is_eligible` is chosen only if all others do too.
+    /// round-robin order. A node that fails `is_eligible` is chosen only if no node is eligible.
     /// Without this filter, a leader that has just failed would be retried, because local replicas
     /// may still report it.
     pub(super) fn candidate(
@@ -78,8 +78,9 @@ impl LeaderCache {
         attempts: usize,
         is_eligible: impl Fn(&NodeId) -> bool,
     ) -> Option<NodeId> {
-        let local = self.local_leader(shard).filter(&is_eligible);
-        let leader = local.or_else(|| self.hints.lock().get(&shard).copied().filter(&is_eligible));
+        let local_leader = self.local_leader(shard).filter(&is_eligible);
+        let leader =
+            local_leader.or_else(|| self.hints.lock().get(&shard).copied().filter(&is_eligible));
         if leader.is_some() {
             return leader;
         }
@@ -153,7 +154,7 @@ impl LeaderSearch<'_> {
     fn is_unreachable(&self, node: NodeId) -> bool {
         let skipped = self.skipped.filter(|(_, until)| self.attempts <= *until);
         skipped.is_some_and(|(skipped, _)| skipped == node)
-            || self.leaders.lost.borrow().contains(&node)
+            || self.leaders.unreachable_nodes.borrow().contains(&node)
     }
 
     /// Completes once `node`, the current target, counts as unresponsive.
@@ -179,7 +180,7 @@ impl LeaderSearch<'_> {
         }
     }
 
-    /// Records that a node failed to serve the request, so that others are tried first.
+    /// Records that a node failed to serve the request, so that other nodes are tried first.
     pub(super) fn last_failed(&mut self, node: NodeId) {
         self.leaders.hints.lock().remove(&self.shard);
         self.last_failed = Some(node);
@@ -204,8 +205,8 @@ impl LeaderSearch<'_> {
             return false;
         }
         self.redirect = Some(leader);
-        // Only every other time, because stale hints could make two nodes redirect to each other
-        // forever.
+        // Skip the backoff only on every other attempt, because stale hints could make two nodes
+        // redirect to each other forever.
         self.attempts % 2 == 1
     }
 }
@@ -225,7 +226,8 @@ impl Drop for LeaderSearch<'_> {
 /// Detects when a node other than `node` leads the shard.
 pub(super) struct LeaderWatch {
     leaders: Option<watch::Receiver<Option<NodeId>>>,
-    /// The leader at the start. It counts as a change only after another node has led.
+    /// The leader when the watch was created. It counts as a change only after another node has
+    /// led.
     initial: Option<NodeId>,
     node: NodeId,
 }
@@ -275,7 +277,7 @@ mod tests {
         let router = router(&Arc::new(MockPeers::new(|_, _| None)));
         let started = Instant::now();
         let search = router.leaders.begin_search(SHARD);
-        let others = async {
+        let other_requests = async {
             for responder in [1, 1, 1, 2, 2] {
                 let other = router.leaders.begin_search(SHARD);
                 tokio::time::sleep(Duration::from_secs(2)).await;
@@ -286,7 +288,7 @@ mod tests {
             search.wait_until_unresponsive(node(1)).await;
             started.elapsed()
         };
-        let (timed_out, ()) = futures::join!(timed_out, others);
+        let (timed_out, ()) = futures::join!(timed_out, other_requests);
         assert_eq!(
             timed_out,
             Duration::from_secs(9),

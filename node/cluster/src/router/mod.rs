@@ -21,8 +21,8 @@ use futures::channel::mpsc;
 use leader_cache::LeaderCache;
 use parking_lot::Mutex;
 pub use push_stream::{Credits, PushStream};
+use roost_base::ids::{NodeId, ShardId};
 use roost_base::metrics;
-use roost_base::types::{NodeId, ShardId};
 use roost_proto::peer::{
     AttachRequest, AttachResponse, Charge, ReadCluster, Request, Response, ShardRequest, request,
     response, shard_request, shard_response,
@@ -121,7 +121,7 @@ impl Router {
 
     /// Returns a user's shard.
     #[must_use]
-    pub fn shard_of(&self, user: &roost_base::types::UserId) -> ShardId {
+    pub fn shard_of(&self, user: &roost_base::ids::UserId) -> ShardId {
         ShardId::of(user, self.context.placements.borrow().shards)
     }
 
@@ -280,8 +280,8 @@ impl Router {
             Some(response::Response::Attach(response)) => response,
             _ => return Err(unexpected_response()),
         };
-        let attached = stream.into_inner().ok_or_else(unexpected_response)?;
-        Ok((attached, response))
+        let push_stream = stream.into_inner().ok_or_else(unexpected_response)?;
+        Ok((push_stream, response))
     }
 
     /// Tries nodes until one responds as the leader. `attempt` receives the shard's nodes that are

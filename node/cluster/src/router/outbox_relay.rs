@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roost_base::failpoints::Failpoint;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_base::{failpoints, metrics};
 use roost_proto::storage::{
     Done, Inbound, InboundItem, OutboxItem, OutboxTrim, Outcome, command, outcome,
@@ -84,34 +84,36 @@ impl Relays {
     /// Returns the signal for a new relay if the route has none yet. Otherwise wakes the running
     /// relay.
     fn start_or_wake(&self, route: Route) -> Option<Arc<WakeSignal>> {
-        let mut running = self.0.lock();
-        if let Some(signal) = running.get(&route) {
+        let mut running_relays = self.0.lock();
+        if let Some(signal) = running_relays.get(&route) {
             signal.raised.store(true, Ordering::Relaxed);
             signal.notify.notify_one();
             return None;
         }
         let signal = Arc::<WakeSignal>::default();
-        running.insert(route, Arc::clone(&signal));
-        update_gauge(&running);
+        running_relays.insert(route, Arc::clone(&signal));
+        update_gauge(&running_relays);
         Some(signal)
     }
 
     /// Returns true if the relay may exit, or false if it was signaled and must check for rows
     /// again.
     fn try_finish(&self, route: Route) -> bool {
-        let mut running = self.0.lock();
-        let raised = running.get(&route);
+        let mut running_relays = self.0.lock();
+        let raised = running_relays.get(&route);
         let raised = raised.is_some_and(|signal| signal.raised.swap(false, Ordering::Relaxed));
         if !raised {
-            running.remove(&route);
-            update_gauge(&running);
+            running_relays.remove(&route);
+            update_gauge(&running_relays);
         }
         !raised
     }
 }
 
-fn update_gauge(running: &BTreeMap<Route, Arc<WakeSignal>>) {
-    metrics::OUTBOX_RELAYS.handle().set(running.len() as f64);
+fn update_gauge(running_relays: &BTreeMap<Route, Arc<WakeSignal>>) {
+    metrics::OUTBOX_RELAYS
+        .handle()
+        .set(running_relays.len() as f64);
 }
 
 /// Forwards the rows of one outbox to their destination.
@@ -161,19 +163,19 @@ impl<'a> OutboxRelay<'a> {
 
     /// Forwards one batch or removes delivered rows. Returns false if there was nothing to do.
     async fn step(&mut self, signal: &WakeSignal) -> Result<bool, Error> {
-        let untrimmed = self.committed - self.trimmed;
-        if untrimmed >= TRIM_ROWS || (untrimmed > 0 && self.linger.is_elapsed()) {
+        let untrimmed_rows = self.committed - self.trimmed;
+        if untrimmed_rows >= TRIM_ROWS || (untrimmed_rows > 0 && self.linger.is_elapsed()) {
             if !self.replica.is_outbox_trim_paused() {
                 self.trim().await?;
                 return Ok(true);
             }
-            // A backup needs the rows a little longer.
+            // A backup has paused trimming, so keep the rows a little longer.
             self.linger.restart();
         }
         if self.forward().await? {
             return Ok(true);
         }
-        if untrimmed == 0 {
+        if untrimmed_rows == 0 {
             return Ok(false);
         }
         // New rows end this delay early.
@@ -203,8 +205,8 @@ impl<'a> OutboxRelay<'a> {
         if failpoints::on(Failpoint::OutboxTrimmed) {
             return self.forward_unconfirmed(inbound).await;
         }
-        let proposed = self.propose(inbound, ATTEMPT_TIMEOUT);
-        let Some(outcome::Outcome::Inbound(response)) = proposed.await?.outcome else {
+        let proposal = self.propose(inbound, ATTEMPT_TIMEOUT);
+        let Some(outcome::Outcome::Inbound(response)) = proposal.await?.outcome else {
             return Err(Error::Internal(
                 "the destination rejected outbox rows".to_owned(),
             ));
@@ -249,10 +251,10 @@ impl<'a> OutboxRelay<'a> {
         };
         let trim = encode_lingering(command::Command::OutboxTrim(trim));
         loop {
-            let trimmed = self.replica.propose_encoded(trim.clone()).await;
-            let trimmed = trimmed.map_err(|error| Error::Internal(error.to_string()))?;
+            let result = self.replica.propose_encoded(trim.clone()).await;
+            let result = result.map_err(|error| Error::Internal(error.to_string()))?;
             if !matches!(
-                trimmed.outcome,
+                result.outcome,
                 Some(outcome::Outcome::Done(Done { more: true }))
             ) {
                 break;
@@ -275,9 +277,9 @@ impl<'a> OutboxRelay<'a> {
 
     async fn propose(&self, inbound: Inbound, timeout: Duration) -> Result<Outcome, Error> {
         let inbound = encode_lingering(command::Command::Inbound(inbound));
-        let proposed =
+        let proposal =
             self.router
                 .propose_encoded(ShardId::of_outbox(self.destination), inbound, timeout);
-        proposed.await
+        proposal.await
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
 use roost_base::metrics::Exposition;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::media_request::Step;
 use roost_proto::peer::request::Request as PeerRequest;
 use roost_proto::peer::response::Response as PeerResponse;
@@ -55,8 +55,8 @@ impl Service for PeerService {
             Some(PeerRequest::Shard(shard)) => {
                 respond(async move { handle(&replicas, shard).await }).boxed()
             }
-            // The requesting leader may not know yet that this node is shutting down. Leadership
-            // would have to move again immediately.
+            // Reject the transfer: the requesting leader may not know yet that this node is
+            // shutting down, and leadership would have to move again immediately.
             Some(PeerRequest::TransferLeader(_)) if context.health.is_stopping() => {
                 respond(async { Err(Error::NoReplica) }).boxed()
             }
@@ -194,7 +194,8 @@ async fn relay(
         .ok_or(Error::Unknown)
 }
 
-/// Not an `async fn`, which would store the awaited future twice for every call.
+/// Converts a result into a response. This is not an `async fn`, which would store the awaited
+/// future twice for every call.
 fn respond(
     result: impl Future<Output = Result<PeerResponse, Error>>,
 ) -> impl Future<Output = Response> {

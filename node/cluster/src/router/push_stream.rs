@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::channel::mpsc;
-use roost_base::types::{NodeId, ShardId};
+use roost_base::ids::{NodeId, ShardId};
 use roost_proto::peer::{Detach, Grant, Push};
 
 use super::leader_cache::LeaderWatch;
@@ -15,7 +15,7 @@ use crate::peer::{AttachmentId, Peers};
 pub struct Credits {
     /// Number of queue entries.
     pub entries: u32,
-    /// Bytes of their bodies.
+    /// Total size of the entries' bodies, in bytes.
     pub bytes: u64,
     /// Number of receipts, and of pushes that only list expired entries.
     pub notices: u32,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{RecoverRequest, RecoverResponse};
 use roost_proto::storage::{RecoverShard, ReplicaPlacement, command};
 
@@ -19,13 +19,13 @@ impl Router {
         request: &RecoverRequest,
     ) -> Result<RecoverResponse, replica::Error> {
         let shard = ShardId(request.shard);
-        let lost = request.lost.iter().filter_map(|id| NodeId::parse(id).ok());
-        let lost: Vec<NodeId> = lost.collect();
+        let lost_nodes = request.lost.iter().filter_map(|id| NodeId::parse(id).ok());
+        let lost_nodes: Vec<NodeId> = lost_nodes.collect();
         if request.dry_run {
-            return self.replicas.preview_recovery(shard, &lost).await;
+            return self.replicas.preview_recovery(shard, &lost_nodes).await;
         }
-        let recovered = self.replicas.recover(shard, lost).await?;
-        if let Some(replica) = recovered
+        let new_replica = self.replicas.recover(shard, lost_nodes).await?;
+        if let Some(replica) = new_replica
             && let Err(error) = self
                 .report_replicas(shard, &[(replica, self.context.node_id)])
                 .await
@@ -33,7 +33,7 @@ impl Router {
             tracing::warn!(%shard, %error, "the recovery of a shard is not recorded yet");
         }
         Ok(RecoverResponse {
-            in_progress: recovered.is_none(),
+            in_progress: new_replica.is_none(),
             ..RecoverResponse::default()
         })
     }
@@ -52,11 +52,11 @@ impl Router {
             replica: id.0,
             node: node.to_string(),
         });
-        let recovered = command::Command::RecoverShard(RecoverShard {
+        let command = command::Command::RecoverShard(RecoverShard {
             shard: shard.0,
             replicas: replicas.collect(),
         });
-        let recorded = self.propose(ShardId::META, recovered, RECORD_TIMEOUT);
-        recorded.await.map(drop)
+        let proposal = self.propose(ShardId::META, command, RECORD_TIMEOUT);
+        proposal.await.map(drop)
     }
 }

@@ -24,34 +24,34 @@ async fn propose(router: &Router) -> Result<Outcome, Error> {
 
 #[tokio::test(start_paused = true)]
 async fn follows_hint_immediately_and_caches_it() {
-    let script = Arc::new(MockPeers::new(|at, _| {
+    let peers = Arc::new(MockPeers::new(|at, _| {
         if at == node(3) {
             done()
         } else {
             not_leader(Some(node(3)))
         }
     }));
-    let router = router(&script);
+    let router = router(&peers);
     router.leaders.hints.lock().insert(SHARD, node(1));
     let started = Instant::now();
     propose(&router).await.unwrap();
-    assert_eq!(script.called(), [node(1), node(3)]);
+    assert_eq!(peers.called(), [node(1), node(3)]);
     assert!(started.elapsed() < BACKOFF_MIN, "{:?}", started.elapsed());
     propose(&router).await.unwrap();
-    assert_eq!(script.called()[2..], [node(3)]);
+    assert_eq!(peers.called()[2..], [node(3)]);
 }
 
 /// Two nodes that each report the other as the leader do not cause a busy loop.
 #[tokio::test(start_paused = true)]
 async fn backs_off_on_circular_hints() {
-    let script = Arc::new(MockPeers::new(|at, _| {
+    let peers = Arc::new(MockPeers::new(|at, _| {
         not_leader(Some(node(if at == node(1) { 2 } else { 1 })))
     }));
     let started = Instant::now();
-    let error = propose(&router(&script)).await.unwrap_err();
+    let error = propose(&router(&peers)).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     assert!(started.elapsed() >= TIMEOUT);
-    let calls = script.called().len() as u32;
+    let calls = peers.called().len() as u32;
     assert!(
         calls <= 2 * (TIMEOUT.as_millis() / BACKOFF_MAX.as_millis()) as u32 + 12,
         "{calls}"
@@ -60,9 +60,9 @@ async fn backs_off_on_circular_hints() {
 
 #[tokio::test(start_paused = true)]
 async fn tries_all_replicas_until_deadline() {
-    let script = Arc::new(MockPeers::new(|_, _| None));
+    let peers = Arc::new(MockPeers::new(|_, _| None));
     let started = Instant::now();
-    let error = propose(&router(&script)).await.unwrap_err();
+    let error = propose(&router(&peers)).await.unwrap_err();
     assert!(
         matches!(error, Error::Unavailable { shard } if shard == SHARD),
         "{error}"
@@ -73,7 +73,7 @@ async fn tries_all_replicas_until_deadline() {
         "{elapsed:?}"
     );
     for number in 1..=3 {
-        assert!(script.called().contains(&node(number)), "node {number}");
+        assert!(peers.called().contains(&node(number)), "node {number}");
     }
 }
 
@@ -94,11 +94,15 @@ async fn failed_leader_is_not_retried_immediately() {
                 .candidate(SHARD, attempts, |next| *next != node(unresponsive))
                 .unwrap();
             assert_ne!(next, node(unresponsive), "attempt {attempts}");
-            let hinted = cluster_router
+            let hinted_node = cluster_router
                 .leaders
                 .candidate(SHARD, attempts, |_| true)
                 .unwrap();
-            assert_eq!(hinted, node(unresponsive), "a hint is used until it fails");
+            assert_eq!(
+                hinted_node,
+                node(unresponsive),
+                "a hint is used until it fails"
+            );
         }
     }
 }
@@ -115,40 +119,40 @@ fn requests_relay(request: &Request) -> bool {
 /// reachable.
 #[tokio::test(start_paused = true)]
 async fn partitioned_leader_is_reached_through_relay() {
-    let script = Arc::new(MockPeers::new(|at, request| {
+    let peers = Arc::new(MockPeers::new(|at, request| {
         if at == node(1) || requests_relay(request) {
             done()
         } else {
             not_leader(Some(node(1)))
         }
     }));
-    let router = router(&script);
+    let router = router(&peers);
     router.leaders.hints.lock().insert(SHARD, node(1));
-    script.set_unreachable([node(1)]);
+    peers.set_unreachable([node(1)]);
     for _ in 0..2 {
         propose(&router).await.unwrap();
     }
-    let called = script.called();
-    assert_eq!(called.len(), 2, "the node that responded is cached");
-    assert!(!called.contains(&node(1)));
-    script.set_unreachable([]);
+    let called_nodes = peers.called();
+    assert_eq!(called_nodes.len(), 2, "the node that responded is cached");
+    assert!(!called_nodes.contains(&node(1)));
+    peers.set_unreachable([]);
     propose(&router).await.unwrap();
-    assert_eq!(script.called().last(), Some(&node(1)));
+    assert_eq!(peers.called().last(), Some(&node(1)));
 }
 
 /// The relay is also used before the links have detected that the leader is unreachable. Only one
 /// attempt fails.
 #[tokio::test(start_paused = true)]
 async fn newly_unreachable_leader_is_reached_through_relay() {
-    let script = Arc::new(MockPeers::new(|at, request| match at == node(1) {
+    let peers = Arc::new(MockPeers::new(|at, request| match at == node(1) {
         true => None,
         false if requests_relay(request) => done(),
         false => not_leader(Some(node(1))),
     }));
-    let router = router(&script);
+    let router = router(&peers);
     router.leaders.hints.lock().insert(SHARD, node(1));
     propose(&router).await.unwrap();
-    assert_eq!(script.called().len(), 2);
+    assert_eq!(peers.called().len(), 2);
 }
 
 /// A leader that was unreachable once is retried soon, even if no other node can forward the
@@ -157,12 +161,12 @@ async fn newly_unreachable_leader_is_reached_through_relay() {
 async fn recovered_leader_is_retried() {
     let started = Instant::now();
     let recovery_delay = Duration::from_millis(100);
-    let script = Arc::new(MockPeers::new(move |at, _| match at == node(1) {
+    let peers = Arc::new(MockPeers::new(move |at, _| match at == node(1) {
         true if started.elapsed() < recovery_delay => None,
         true => done(),
         false => not_leader(Some(node(1))),
     }));
-    let router = router(&script);
+    let router = router(&peers);
     router.leaders.hints.lock().insert(SHARD, node(1));
     propose(&router).await.unwrap();
     let elapsed = started.elapsed();
@@ -173,7 +177,7 @@ async fn recovered_leader_is_retried() {
 /// or stopping, or a broken node.
 #[tokio::test(start_paused = true)]
 async fn temporary_errors_are_retried() {
-    let transient = || {
+    let transient_errors = || {
         [
             replica::Error::NotLeader { leader: None },
             replica::Error::Unknown,
@@ -182,13 +186,15 @@ async fn temporary_errors_are_retried() {
             replica::Error::Internal("broken".to_owned()),
         ]
     };
-    let remaining = Mutex::new(transient().to_vec());
-    let script = Arc::new(MockPeers::new(move |_, _| match remaining.lock().pop() {
-        Some(error) => failure_response(error),
-        None => done(),
+    let remaining_errors = Mutex::new(transient_errors().to_vec());
+    let peers = Arc::new(MockPeers::new(move |_, _| {
+        match remaining_errors.lock().pop() {
+            Some(error) => failure_response(error),
+            None => done(),
+        }
     }));
-    propose(&router(&script)).await.unwrap();
-    assert_eq!(script.called().len(), transient().len() + 1);
+    propose(&router(&peers)).await.unwrap();
+    assert_eq!(peers.called().len(), transient_errors().len() + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -200,12 +206,12 @@ async fn leader_rejections_are_not_retried() {
         ),
         (replica::Error::DiskLow, Error::DiskLow),
     ] {
-        let script = Arc::new(MockPeers::new(move |_, _| {
+        let peers = Arc::new(MockPeers::new(move |_, _| {
             failure_response(rejection.clone())
         }));
-        let error = propose(&router(&script)).await.unwrap_err();
+        let error = propose(&router(&peers)).await.unwrap_err();
         assert_eq!(error.to_string(), expected.to_string());
-        assert_eq!(script.called().len(), 1);
+        assert_eq!(peers.called().len(), 1);
     }
 }
 
@@ -213,12 +219,12 @@ async fn leader_rejections_are_not_retried() {
 /// unresponsive for later requests too, until it responds.
 #[tokio::test(start_paused = true)]
 async fn shard_is_unresponsive_after_one_second_until_next_response() {
-    let responding = Arc::new(AtomicBool::new(false));
-    let is_up = Arc::clone(&responding);
-    let script = Arc::new(MockPeers::new(move |_, _| {
+    let is_responding = Arc::new(AtomicBool::new(false));
+    let is_up = Arc::clone(&is_responding);
+    let peers = Arc::new(MockPeers::new(move |_, _| {
         is_up.load(Ordering::Relaxed).then(done).flatten()
     }));
-    let router = router(&script);
+    let router = router(&peers);
     for (timeout_ms, unresponsive) in [(900, false), (900, false), (1_100, true), (10, true)] {
         let timeout = Duration::from_millis(timeout_ms);
         let result = tokio::time::timeout(timeout, propose(&router)).await;
@@ -229,7 +235,7 @@ async fn shard_is_unresponsive_after_one_second_until_next_response() {
             "after {timeout:?}"
         );
     }
-    responding.store(true, Ordering::Relaxed);
+    is_responding.store(true, Ordering::Relaxed);
     propose(&router).await.unwrap();
     assert!(!router.is_unresponsive(SHARD));
     assert!(
@@ -240,23 +246,23 @@ async fn shard_is_unresponsive_after_one_second_until_next_response() {
 
 #[tokio::test(start_paused = true)]
 async fn mismatched_response_is_an_error() {
-    let script = Arc::new(MockPeers::new(|_, _| {
+    let peers = Arc::new(MockPeers::new(|_, _| {
         Some(Response {
             response: Some(PeerResponse::TransferLeader(
                 roost_proto::peer::TransferLeaderResponse {},
             )),
         })
     }));
-    let error = propose(&router(&script)).await.unwrap_err();
+    let error = propose(&router(&peers)).await.unwrap_err();
     assert!(matches!(error, Error::Internal(_)), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn unplaced_shard_is_unavailable_immediately() {
-    let script = Arc::new(MockPeers::new(|_, _| done()));
-    let result = router(&script)
+    let peers = Arc::new(MockPeers::new(|_, _| done()));
+    let result = router(&peers)
         .propose(ShardId(99), add("bob"), TIMEOUT)
         .await;
     assert!(matches!(result, Err(Error::Unavailable { .. })));
-    assert!(script.called().is_empty());
+    assert!(peers.called().is_empty());
 }

@@ -1,13 +1,13 @@
 //! TLS certificates and configuration. This module opens no connections.
 //!
-//! Between nodes, the cluster token replaces certificate files ([`cluster`]). The client port uses
-//! a certificate from files ([`public`]), and a local cluster generates its own ([`development`]).
+//! Between nodes, the cluster token replaces certificate files ([`peer_mtls`]). The client port uses
+//! a certificate from files ([`public_certificate`]), and a local cluster generates its own ([`self_signed`]).
 //! Clients can resume their sessions on any node ([`tickets`]). All cryptography uses rustls with
 //! ring.
 
-pub mod cluster;
-pub mod development;
-pub mod public;
+pub mod peer_mtls;
+pub mod public_certificate;
+pub mod self_signed;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

@@ -37,8 +37,8 @@ pub(super) async fn handshake(
     }
 }
 
-/// Returns the error of the rejecting end. The other end has only the alert that it received, or no
-/// error yet.
+/// Returns the error of the side that rejected the handshake. The other side reports only the alert
+/// that it received, or no error yet.
 fn root_cause(client: Option<io::Error>, server: Option<io::Error>) -> Error {
     let errors = [client, server].into_iter().flatten();
     let mut errors = errors.filter_map(|error| error.downcast::<Error>().ok());

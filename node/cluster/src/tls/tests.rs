@@ -1,4 +1,4 @@
-//! Tests of which certificates the client library accepts from a public listener.
+//! Tests for the client library's verification of a public listener's certificate.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -17,8 +17,8 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::TcpListenerStream;
 
-use super::development::{SelfSigned, pem};
-use super::public::Certificate;
+use super::public_certificate::Certificate;
+use super::self_signed::{SelfSigned, pem};
 use super::testing::handshake;
 
 /// Timeout for a response.
@@ -67,8 +67,8 @@ async fn serve(dir: &Path, files: &SelfSigned) -> SocketAddr {
 }
 
 /// Returns the reason that a client that trusts `ca` fails to open a session.
-async fn disconnect_reason(dir: &Path, served: &SelfSigned, ca: &str) -> String {
-    let address = serve(dir, served).await;
+async fn disconnect_reason(dir: &Path, server_cert: &SelfSigned, ca: &str) -> String {
+    let address = serve(dir, server_cert).await;
     let file = dir.join("ca.pem");
     fs::write(&file, ca).expect("written");
     let credentials = Credentials {
@@ -97,7 +97,7 @@ async fn client_verifies_certificate() {
     let development = SelfSigned::generate().expect("made");
     // The TLS connection succeeds, but the server has no client service.
     let accepted = "does not serve this call";
-    for (served, ca, expected) in [
+    for (server_cert, ca, expected) in [
         (&valid, ca, accepted),
         (&development, ca, "UnknownIssuer"),
         (&expired, ca, "expired"),
@@ -107,7 +107,7 @@ async fn client_verifies_certificate() {
         (&wrong_name, &wrong_name.certificate, accepted),
         (&wrong_name, &development.certificate, "UnknownIssuer"),
     ] {
-        let reason = disconnect_reason(dir.path(), served, ca).await;
+        let reason = disconnect_reason(dir.path(), server_cert, ca).await;
         assert!(reason.contains(expected), "{expected}: {reason}");
     }
 }
@@ -125,8 +125,8 @@ async fn rejects_ca_file_without_certificates() {
     }
 }
 
-/// A phone needs only one round trip and no expensive curve. Like browsers and phones, the test
-/// client supports P-384 but offers X25519 first.
+/// The handshake costs a phone only one round trip and avoids expensive elliptic curves. Like
+/// browsers and phones, the test client supports P-384 but offers X25519 first.
 #[tokio::test]
 async fn handshake_takes_one_round_trip() {
     let dir = tempfile::tempdir().expect("a directory");

@@ -16,13 +16,13 @@ use roost_base::config::Token;
 use rustls::ProtocolVersion;
 use rustls::server::ProducesTickets;
 
-use super::cluster::root_secret;
+use super::peer_mtls::root_secret;
 
 const DAY_SECONDS: u32 = 86_400;
 /// Purpose for key derivation (RFC 5869).
 const PURPOSE: &[u8] = b"session ticket";
-/// Size of the ticket header: the day since 1970, and random bytes. The ticket's key is derived
-/// from it.
+/// Size of the ticket header, which holds the day of issue (days since 1970) and random bytes. The
+/// ticket's key is derived from the header.
 const HEADER_BYTES: usize = 4 + 16;
 
 /// Issues and decrypts a cluster's session tickets.
@@ -30,8 +30,8 @@ const HEADER_BYTES: usize = 4 + 16;
 pub(super) struct Ticketer(Vec<Prk>);
 
 impl Ticketer {
-    /// Tickets are issued with the first token and accepted for any of them. If there are no
-    /// tokens, no other node accepts them.
+    /// Creates a ticketer that issues tickets with the first token and accepts tickets issued with
+    /// any of the tokens. If there are no tokens, no other node accepts its tickets.
     pub(super) fn new(tokens: &[Token]) -> Self {
         let secrets = tokens.iter().map(root_secret);
         Self(match tokens {
@@ -46,24 +46,24 @@ impl Ticketer {
         }
         let salt = rand::random::<[u8; HEADER_BYTES - 4]>();
         let header = [&today.to_be_bytes()[..], &salt].concat();
-        let mut sealed = session.to_vec();
+        let mut ciphertext = session.to_vec();
         let sealing_key = ticket_key(self.0.first()?, &header)?;
-        let result = sealing_key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed);
+        let result = sealing_key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext);
         result.ok()?;
-        Some([header, sealed].concat())
+        Some([header, ciphertext].concat())
     }
 
     fn open(&self, today: u32, ticket: &[u8]) -> Option<Vec<u8>> {
-        let (header, sealed) = ticket.split_at_checked(HEADER_BYTES)?;
+        let (header, ciphertext) = ticket.split_at_checked(HEADER_BYTES)?;
         let day = u32::from_be_bytes(*header.first_chunk()?);
         if day.abs_diff(today) > 1 {
             return None;
         }
         self.0.iter().find_map(|secret| {
-            let mut sealed = sealed.to_vec();
-            let opened =
-                ticket_key(secret, header)?.open_in_place(nonce(), Aad::empty(), &mut sealed);
-            opened.ok().map(|session| session.to_vec())
+            let mut ciphertext = ciphertext.to_vec();
+            let plaintext =
+                ticket_key(secret, header)?.open_in_place(nonce(), Aad::empty(), &mut ciphertext);
+            plaintext.ok().map(|session| session.to_vec())
         })
     }
 }
@@ -125,8 +125,8 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-    use super::super::development::SelfSigned;
-    use super::super::public::Certificate;
+    use super::super::public_certificate::Certificate;
+    use super::super::self_signed::SelfSigned;
     use super::super::testing::client;
     use super::*;
 
@@ -148,8 +148,8 @@ mod tests {
             (101, true),
             (102, false),
         ] {
-            let opened = other.open(today, &ticket);
-            assert_eq!(opened.is_some(), is_valid, "{today}");
+            let plaintext = other.open(today, &ticket);
+            assert_eq!(plaintext.is_some(), is_valid, "{today}");
         }
         assert_eq!(other.open(100, &ticket).as_deref(), Some(&SESSION[..]));
         assert_ne!(one.seal(100, &SESSION), one.seal(100, &SESSION));
@@ -167,10 +167,10 @@ mod tests {
         for length in 0..ticket.len() {
             assert_eq!(tickets(["a"]).open(100, &ticket[..length]), None);
         }
-        for at in 0..ticket.len() {
+        for index in 0..ticket.len() {
             let mut tampered = ticket.clone();
-            tampered[at] ^= 1;
-            assert_eq!(tickets(["a"]).open(100, &tampered), None, "byte {at}");
+            tampered[index] ^= 1;
+            assert_eq!(tickets(["a"]).open(100, &tampered), None, "byte {index}");
         }
     }
 
@@ -185,17 +185,17 @@ mod tests {
         (certificate, config)
     }
 
-    /// Connects and reads one byte, which the ticket precedes.
+    /// Connects and reads one byte, which ensures that the session ticket has arrived.
     async fn connect(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> HandshakeKind {
         let (client_io, server_io) = tokio::io::duplex(1 << 16);
         let name = ServerName::try_from("roost.example").expect("a name");
-        let served = async {
+        let server_side = async {
             let accepted = TlsAcceptor::from(Arc::clone(server))
                 .accept(server_io)
                 .await;
             accepted.expect("accepted").write_all(b"!").await
         };
-        let connected = async {
+        let client_side = async {
             let connecting = TlsConnector::from(Arc::clone(client)).connect(name, client_io);
             let mut stream = connecting.await.expect("connected");
             stream.read_u8().await.expect("a byte");
@@ -205,8 +205,8 @@ mod tests {
                 .handshake_kind()
                 .expect("after the handshake")
         };
-        let (served, kind) = tokio::join!(served, connected);
-        served.expect("written");
+        let (server_side, kind) = tokio::join!(server_side, client_side);
+        server_side.expect("written");
         kind
     }
 
@@ -220,8 +220,8 @@ mod tests {
         let (_, other_cluster) = node(&files, &theirs).await;
         let client = |version: &'static SupportedProtocolVersion| {
             let client = client(version).dangerous();
-            let trusting = client.with_custom_certificate_verifier(Arc::clone(&certificate) as _);
-            Arc::new(trusting.with_no_client_auth())
+            let builder = client.with_custom_certificate_verifier(Arc::clone(&certificate) as _);
+            Arc::new(builder.with_no_client_auth())
         };
         let new = client(&TLS13);
         assert_eq!(connect(&new, &first).await, HandshakeKind::Full);

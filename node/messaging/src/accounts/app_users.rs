@@ -1,12 +1,12 @@
-//! App users, who log in with tokens signed by the app's backend, and whom its service accounts
-//! create and suspend.
+//! App users. They log in with tokens signed by the app's backend, and are created and suspended by
+//! the app's service accounts.
 
 use std::time::Duration;
 
 use roost_base::app_ids;
 use roost_base::auth::jwt::Claims;
 use roost_base::auth::{DeviceKey, jwt};
-use roost_base::types::{UserId, validate_device_name};
+use roost_base::ids::{UserId, validate_device_name};
 use roost_client::sanitize_display_name;
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{TokenLoginRequest, TokenLoginResponse};
@@ -21,7 +21,7 @@ use crate::limiter::Caller;
 /// Maximum time for which a key that the app has revoked is still accepted.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// Time before the start of its validity at which a token is already accepted, because the
+/// Clock skew tolerance. A token is accepted this long before it becomes valid, because the
 /// backend's clock may be ahead.
 const CLOCK_LEEWAY_MS: u64 = 60 * 1000;
 
@@ -29,9 +29,10 @@ impl Accounts {
     /// Adds a device for the token's subject, and creates the account on first login.
     ///
     /// # Errors
-    /// `SIGN_UP_DISABLED` if `app.jwks` is not set; `UNAUTHENTICATED` if the token is expired,
-    /// foreign or unsigned; `FORBIDDEN` if it has already added another device; `ALREADY_EXISTS` if
-    /// the device name is taken; `INVALID`, `SUSPENDED`, `TOO_MANY_REQUESTS`, `UNAVAILABLE`.
+    /// `SIGN_UP_DISABLED` if `app.jwks` is not set; `UNAUTHENTICATED` if the token is expired, not
+    /// issued for this app, or unsigned; `FORBIDDEN` if the token was already used to add another
+    /// device; `ALREADY_EXISTS` if the device name is taken; `INVALID`, `SUSPENDED`,
+    /// `TOO_MANY_REQUESTS`, `UNAVAILABLE`.
     pub async fn token_login(
         &self,
         request: TokenLoginRequest,
@@ -51,13 +52,13 @@ impl Accounts {
                 expires_ms,
             }),
         });
-        let added = self
+        let outcome = self
             .propose_add_device(Caller::User(user.clone()), &user, command)
             .await?;
         Ok(TokenLoginResponse {
             user: user.to_string(),
-            device: added.device,
-            incarnation: added.incarnation,
+            device: outcome.device,
+            incarnation: outcome.incarnation,
         })
     }
 
@@ -142,8 +143,8 @@ fn login_deadline(claims: &Claims, now_ms: u64) -> Result<u64, Error> {
     Ok(deadline_ms)
 }
 
-/// Makes a name from the app valid for a profile. An overlong name is truncated, because it must
-/// not lock its user out.
+/// Converts a name supplied by the app into a valid profile name. An overlong name is truncated
+/// instead of rejected, so that the user can still log in.
 fn sanitize_name(name: &str) -> String {
     let mut name = sanitize_display_name(name).replace(char::is_control, " ");
     name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));

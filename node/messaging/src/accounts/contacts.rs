@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
-use roost_base::types::{ShardId, UserId};
+use roost_base::ids::{ShardId, UserId};
 use roost_client::sanitize_display_name;
 use roost_proto::accounts::{
     ContactList, FindContactsRequest, FoundContact, FoundContacts, Profile, Profiles,
@@ -27,7 +27,7 @@ const LOOKUP_CONCURRENCY: usize = 64;
 const PROFILES_MAX: usize = 100;
 /// Number of profiles queried concurrently.
 const PROFILE_CONCURRENCY: usize = 25;
-/// Timeout for each profile in a call for several.
+/// Timeout for reading each profile in a batch request.
 const PROFILE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Total avatar bytes after which no further profile is added to a response. By default, gRPC
 /// clients reject responses over 4 MiB.
@@ -160,18 +160,23 @@ impl Accounts {
             (shard, query)
         });
         let caller = identity.caller();
-        let admitted = self.limiter.admit(&caller, queries.collect()).await?;
-        let responses: Vec<_> = admitted.into_iter().map(AdmittedQuery::send).collect();
+        let admitted_queries = self.limiter.admit(&caller, queries.collect()).await?;
+        let responses: Vec<_> = admitted_queries
+            .into_iter()
+            .map(AdmittedQuery::send)
+            .collect();
         let mut responses = stream::iter(responses).buffer_unordered(LOOKUP_CONCURRENCY);
-        let mut found = BTreeSet::new();
+        let mut registered_users = BTreeSet::new();
         while let Some(response) = responses.next().await {
             match response? {
-                shard_response::Response::FoundUsers(response) => found.extend(response.users),
+                shard_response::Response::FoundUsers(response) => {
+                    registered_users.extend(response.users)
+                }
                 _ => return Err(unexpected_response()),
             }
         }
         let phones = phones.into_iter();
-        let contacts = phones.filter(|(_, user)| found.contains(user.as_str()));
+        let contacts = phones.filter(|(_, user)| registered_users.contains(user.as_str()));
         let contacts = contacts.map(|(phone, user)| FoundContact {
             phone,
             user: user.to_string(),
@@ -194,9 +199,9 @@ impl Accounts {
     }
 
     /// Returns the profiles of several users. A user whose shard does not respond within
-    /// [`PROFILE_TIMEOUT`] is omitted, so that one shard does not delay the others. Also omitted
-    /// are the remaining users once the response reaches [`RESPONSE_AVATAR_BYTES_MAX`], and
-    /// strangers while the caller's lookup budget is exhausted.
+    /// [`PROFILE_TIMEOUT`] is omitted, so that one slow shard does not delay the whole response.
+    /// Once the response reaches [`RESPONSE_AVATAR_BYTES_MAX`], the remaining users are omitted
+    /// too. Strangers are omitted while the caller's lookup budget is exhausted.
     ///
     /// # Errors
     /// `INVALID`; `TOO_MANY_REQUESTS` after too many profile reads.
@@ -212,28 +217,31 @@ impl Accounts {
         let users: Vec<UserId> = users.collect::<Result<_, _>>().map_err(invalid)?;
         let query = |user| (self.router.shard_of(user), profile_query(identity, user));
         let (caller, queries) = (identity.caller(), users.iter().map(query).collect());
-        let admitted = self.limiter.admit(&caller, queries).await?;
-        let reads = users.iter().zip(admitted).map(|(user, query)| async move {
-            (user, timeout(PROFILE_TIMEOUT, query.send()).await)
-        });
+        let admitted_queries = self.limiter.admit(&caller, queries).await?;
+        let reads = users
+            .iter()
+            .zip(admitted_queries)
+            .map(
+                |(user, query)| async move { (user, timeout(PROFILE_TIMEOUT, query.send()).await) },
+            );
         let mut reads =
             stream::iter(reads.collect::<Vec<_>>()).buffer_unordered(PROFILE_CONCURRENCY);
-        let (mut found, mut bytes, mut rejection) = (Profiles::default(), 0, None);
+        let (mut result, mut bytes, mut rejection) = (Profiles::default(), 0, None);
         while bytes < RESPONSE_AVATAR_BYTES_MAX
             && let Some((user, response)) = reads.next().await
         {
             match response.map(|response| response.and_then(extract_profile)) {
                 Ok(Ok(profile)) => {
                     bytes += profile.avatar.len();
-                    found.profiles.insert(user.to_string(), profile);
+                    result.profiles.insert(user.to_string(), profile);
                 }
                 Ok(Err(error)) if error.code() == Code::TooManyRequests => rejection = Some(error),
                 Ok(Err(_)) | Err(_) => {}
             }
         }
         match rejection {
-            Some(error) if found.profiles.is_empty() => Err(error),
-            _ => Ok(found),
+            Some(error) if result.profiles.is_empty() => Err(error),
+            _ => Ok(result),
         }
     }
 

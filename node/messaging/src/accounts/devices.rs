@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use roost_base::auth::{Hash, PasswordKeys};
-use roost_base::types::{UserId, validate_device_name};
+use roost_base::ids::{UserId, validate_device_name};
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{
     AccountDevice, AddPasswordDeviceRequest, BlockedList, DeleteAccountRequest, DeviceList,
@@ -22,9 +22,11 @@ use super::{Accounts, Identity, ephemeral, invalid, random_code, unexpected_resp
 use crate::limiter::Caller;
 use crate::push;
 
-/// 60 random bits, which is enough because a new device has only minutes to enter the code.
+/// Length of a link code. Its 60 random bits are enough, because a new device has only minutes to
+/// enter the code.
 const LINK_CODE_CHARS: usize = 12;
-/// At least 128 random bits, so that the password cannot be brute-forced from its hash.
+/// Length of a generated password. It has at least 128 random bits, so it cannot be brute-forced
+/// from its hash.
 const PASSWORD_CHARS: usize = 26;
 /// Allowed length of a registration lock, in characters.
 const LOCK_CHARS: RangeInclusive<usize> = 6..=64;
@@ -72,11 +74,11 @@ impl Accounts {
             has_password: true,
             ..AddDevice::default()
         });
-        let added = self
+        let outcome = self
             .propose_add_device(identity.caller(), &identity.user, command)
             .await?;
         Ok(PasswordDevice {
-            device: added.device,
+            device: outcome.device,
             password,
         })
     }
@@ -251,7 +253,7 @@ impl Accounts {
 
     async fn own_account(&self, identity: &Identity) -> Result<AccountState, Error> {
         let account = self.account(identity.caller(), &identity.user).await?;
-        let account = Some(account).filter(|it| it.exists);
+        let account = Some(account).filter(|state| state.exists);
         account
             .ok_or_else(|| client_errors::permanent(Code::NotFound, "the account was just removed"))
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_cluster::router::Router;
 use roost_proto::peer::{
     EphemeralRequest, ReadAccount, ReadContacts, shard_request, shard_response,
@@ -78,37 +78,38 @@ impl Audience {
     ) -> FanOut {
         // The publishing device also receives its own pubsub events.
         let is_presence = matches!(event, ephemeral_event::Event::Presence(_));
-        let own = (
+        let own_event = (
             identity.user.to_string(),
             Some(event.clone()),
             wants_presence,
         );
-        let own = (self.has_other_devices || !is_presence).then_some(own);
+        let own_event = (self.has_other_devices || !is_presence).then_some(own_event);
         let contact_events = self.contacts.into_iter().filter_map(|contact| {
-            let visible = match event {
+            let visible_event = match event {
                 event if !self.blocked.contains(&contact.user) => Some(event.clone()),
                 ephemeral_event::Event::Presence(_) => {
                     Some(ephemeral_event::Event::Presence(Presence::default()))
                 }
                 _ => None,
             };
-            let (visible, wants_presence) = (
-                visible.filter(|_| contact.is_subscriber),
+            let (visible_event, wants_presence) = (
+                visible_event.filter(|_| contact.is_subscriber),
                 wants_presence && contact.is_subscribed,
             );
-            let is_needed = visible.is_some() || wants_presence;
-            is_needed.then_some((contact.user, visible, wants_presence))
+            let is_needed = visible_event.is_some() || wants_presence;
+            is_needed.then_some((contact.user, visible_event, wants_presence))
         });
         let mut fan_out = FanOut::default();
-        let requests = own
-            .into_iter()
-            .chain(contact_events)
-            .map(|(to, event, wants_presence)| {
-                let request = request(identity, to, event, wants_presence);
-                fan_out.entries += 1;
-                fan_out.bytes += request.encoded_len() as u64;
-                request
-            });
+        let requests =
+            own_event
+                .into_iter()
+                .chain(contact_events)
+                .map(|(to, event, wants_presence)| {
+                    let request = request(identity, to, event, wants_presence);
+                    fan_out.entries += 1;
+                    fan_out.bytes += request.encoded_len() as u64;
+                    request
+                });
         stream::iter(requests)
             .for_each_concurrent(FAN_OUT_CONCURRENCY, async |request| {
                 send(router, request).await;
@@ -125,7 +126,7 @@ pub(super) async fn appear_offline(
     devices: Vec<u32>,
     to: &UserId,
 ) {
-    let offline = async |device| {
+    let send_offline = async |device| {
         let identity = Identity {
             device,
             ..identity.clone()
@@ -137,7 +138,7 @@ pub(super) async fn appear_offline(
         )
         .await;
     };
-    futures::future::join_all(devices.into_iter().map(offline)).await;
+    futures::future::join_all(devices.into_iter().map(send_offline)).await;
 }
 
 /// Builds an ephemeral event from this device. If `wants_presence` is set, the recipient responds

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::sanitize_display_name;
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{
@@ -26,7 +26,7 @@ const INVITE_CODE_CHARS: usize = 26;
 /// Maximum length of a group name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Delays between polls for the responses of new members' shards: 5 s in total.
+/// Delays between polls while waiting for the new members' shards to respond: 5 s in total.
 const JOIN_POLL_DELAYS_MS: [u64; 8] = [20, 40, 80, 160, 300, 700, 1_200, 2_500];
 
 impl Accounts {
@@ -52,8 +52,8 @@ impl Accounts {
         };
         self.propose_group_action(actor, &group, Action::Create(edit))
             .await?;
-        let created = self.group(actor, &request.group).await;
-        created.map_err(|error| match error.code() {
+        let result = self.group(actor, &request.group).await;
+        result.map_err(|error| match error.code() {
             Code::NotFound => client_errors::permanent(
                 Code::AlreadyExists,
                 "a group with this address already exists",
@@ -74,8 +74,8 @@ impl Accounts {
     ) -> Result<(), Error> {
         let name = validate_group_name(&request.name)?;
         validate_user_count(request.add.len() + request.remove.len() + request.roles.len())?;
-        if let Some(new) = &request.avatar {
-            check_avatar(&new.avatar, &new.avatar_type)?;
+        if let Some(avatar) = &request.avatar {
+            check_avatar(&avatar.avatar, &avatar.avatar_type)?;
         }
         let group = parse_group_id(&request.group)?;
         let edit = GroupEdit {
@@ -137,25 +137,26 @@ impl Accounts {
         edit: GroupEdit,
     ) -> Result<Vec<String>, Error> {
         validate_user_count(edit.add.len() + edit.remove.len())?;
-        let added = edit.add.clone();
+        let new_members = edit.add.clone();
         let edit = GroupEdit {
             name: validate_group_name(&edit.name)?,
             ..edit
         };
-        let managed = self
+        let result = self
             .propose_group_action(actor, group, Action::Manage(edit))
             .await;
-        managed.map_err(|error| match error.code() {
+        result.map_err(|error| match error.code() {
             Code::NotFound => client_errors::permanent(
                 Code::NotFound,
                 "group not found; a new group needs at least one member",
             ),
             _ => error,
         })?;
-        self.wait_for_joins(group, added).await
+        self.wait_for_joins(group, new_members).await
     }
 
-    /// Waits until each user's shard has decided, and returns the users who did not become members.
+    /// Waits until each user's shard has accepted or rejected the invitation, and returns the users
+    /// who did not become members.
     async fn wait_for_joins(
         &self,
         group: &UserId,
@@ -174,7 +175,9 @@ impl Accounts {
             let shard_response::Response::Group(Group { members, .. }) = response else {
                 return Err(unexpected_response());
             };
-            let members = members.into_iter().map(|it| (it.user, it.is_invited));
+            let members = members
+                .into_iter()
+                .map(|member| (member.user, member.is_invited));
             let is_invited: HashMap<_, _> = members.collect();
             if users.iter().all(|user| is_invited.get(user) != Some(&true)) {
                 users.retain(|user| !is_invited.contains_key(user));

@@ -23,8 +23,8 @@ const KEY_SET_BYTES_MAX: usize = 256 * 1024;
 /// The result of the most recent load.
 #[derive(Clone, Default)]
 pub(super) struct LoadedKeys {
-    /// After a failure, the previous keys, so that logins keep working while the key server is
-    /// down.
+    /// The current keys. A failed load keeps the previous keys, so that logins keep working while
+    /// the key server is down.
     pub(super) keys: Arc<PublicKeys>,
     pub(super) has_failed: bool,
     /// Start and end time of the load.
@@ -33,7 +33,7 @@ pub(super) struct LoadedKeys {
 
 pub(super) struct JwksCache {
     source: String,
-    last: Mutex<LoadedKeys>,
+    last_load: Mutex<LoadedKeys>,
     /// Lets one login reload the keys while the others wait for its result.
     reload_lock: Arc<Semaphore>,
 }
@@ -42,26 +42,27 @@ impl JwksCache {
     pub(super) fn new(source: &str) -> Arc<Self> {
         Arc::new(Self {
             source: source.to_owned(),
-            last: Mutex::default(),
+            last_load: Mutex::default(),
             reload_lock: Arc::new(Semaphore::new(1)),
         })
     }
 
-    /// Returns the keys as of at most `age_max` before this call.
+    /// Returns the keys, reloading them first if the last load started more than `age_max` before
+    /// this call.
     pub(super) async fn get(self: &Arc<Self>, age_max: Duration) -> LoadedKeys {
         let requested_at = Instant::now();
         let is_fresh = |last: &LoadedKeys| {
             last.times
                 .is_some_and(|(started, _)| started + age_max >= requested_at)
         };
-        let last = self.last.lock().clone();
+        let last = self.last_load.lock().clone();
         if is_fresh(&last) {
             return last;
         }
         let permit = Arc::clone(&self.reload_lock).acquire_owned().await;
-        if !is_fresh(&self.last.lock()) {
-            // The reload outlives its login. Otherwise clients that disconnect could trigger
-            // reloads back to back and keep any from finishing.
+        if !is_fresh(&self.last_load.lock()) {
+            // The reload continues even if the login is canceled. Otherwise clients that disconnect
+            // could trigger reloads back to back and prevent any of them from finishing.
             let cache = Arc::clone(self);
             let task = tokio::spawn(async move {
                 cache.reload().await;
@@ -70,11 +71,11 @@ impl JwksCache {
             // Fails only during shutdown.
             drop(task.await);
         }
-        self.last.lock().clone()
+        self.last_load.lock().clone()
     }
 
     async fn reload(&self) {
-        let mut last = self.last.lock().clone();
+        let mut last = self.last_load.lock().clone();
         if let Some((_, ended)) = last.times {
             sleep_until(ended + RELOAD_INTERVAL_MIN).await;
         }
@@ -87,7 +88,7 @@ impl JwksCache {
             Ok(keys) => last.keys = Arc::new(keys),
             Err(error) => tracing::warn!(error = format!("{error:#}"), "failed to load app.jwks"),
         }
-        *self.last.lock() = last;
+        *self.last_load.lock() = last;
     }
 
     async fn fetch(&self) -> anyhow::Result<PublicKeys> {
@@ -118,6 +119,6 @@ mod tests {
         let cache = JwksCache::new("no such file");
         assert!(cache.get(Duration::ZERO).now_or_never().is_none());
         let _permit = cache.reload_lock.acquire().await;
-        assert!(cache.last.lock().has_failed);
+        assert!(cache.last_load.lock().has_failed);
     }
 }

@@ -3,9 +3,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use roost_base::admission::Budget;
+use roost_base::admission_policy::Budget;
 use roost_base::auth::SECRET_BYTES;
-use roost_base::types::{ShardId, UserId};
+use roost_base::ids::{ShardId, UserId};
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_proto::peer::{Authenticate, Authenticated, shard_request, shard_response};
@@ -147,8 +147,8 @@ impl Accounts {
         drop(self.limiter.charge(&caller, Budget::FailedLogins, 1).await);
     }
 
-    /// Returns the user's password devices, for edges whose clients do not send the password
-    /// itself. Empty for an unknown user.
+    /// Returns the user's devices that log in with a password, for edges whose clients do not send
+    /// the password itself. Empty for an unknown user.
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not respond.

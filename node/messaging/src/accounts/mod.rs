@@ -27,7 +27,7 @@ use jwks::JwksCache;
 pub use login::{Credential, Identity};
 use roost_base::auth::ClusterSecret;
 use roost_base::config::Sms;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_cluster::listener::Connection;
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::peer::{shard_request, shard_response};
@@ -81,7 +81,7 @@ impl Accounts {
         self.limiter.query(&caller, shard, request).await
     }
 
-    /// Proposes a command without a result to `user`'s shard, charged to `caller`.
+    /// Proposes a command that returns no result to `user`'s shard, and charges `caller` for it.
     async fn propose(
         &self,
         caller: Caller,

@@ -2,7 +2,7 @@
 
 use phonenumber::country::Id as Country;
 use phonenumber::metadata::DATABASE;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_proto::v1::Error;
 
 use super::invalid;
@@ -13,8 +13,8 @@ pub(super) fn parse_country(iso_code: &str) -> Result<Option<Country>, Error> {
         return Ok(None);
     }
     let country = iso_code.to_ascii_uppercase().parse();
-    let unknown = |_| invalid("the country must be a two-letter ISO 3166-1 code, such as DE");
-    country.map(Some).map_err(unknown)
+    let to_error = |_| invalid("the country must be a two-letter ISO 3166-1 code, such as DE");
+    country.map(Some).map_err(to_error)
 }
 
 /// Returns the main country for the calling code of a user's number. Countries that share a code,
@@ -24,13 +24,15 @@ pub(super) fn country_of(user: &UserId) -> Option<Country> {
     // Calling codes are prefix-free.
     let mut codes = (1..=3).filter_map(|length| digits.get(..length)?.parse().ok());
     let countries = codes.find_map(|code| DATABASE.by_code(&code))?;
-    let main = countries.iter().find(|it| it.is_main_country_for_code());
+    let main = countries
+        .iter()
+        .find(|country| country.is_main_country_for_code());
     main.or(countries.first())?.id().parse().ok()
 }
 
 /// Parses a number in international format, or as dialed in `country`, into a user id (E.164).
 /// Returns `None` if the number does not match its country's format. Unassigned numbers are
-/// accepted, because this binary's list of assigned numbers may be older than the number. Parsing
+/// accepted, because a number may have been assigned after this binary's list was compiled. Parsing
 /// the result again yields the same user.
 #[must_use]
 pub fn parse(text: &str, country: Option<Country>) -> Option<UserId> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_proto::peer::{Published, ReadPublished, shard_request, shard_response};
 use roost_proto::storage::{Access, FanOut, Publish, Retract, TopicOptions, command};
 use roost_proto::v1::{Error, PubsubEvent, ephemeral_event};
@@ -178,7 +178,7 @@ impl Accounts {
                 options: Some(TOPIC_PRIVATE),
             })
         };
-        // The server decides when notes are written.
+        // The user is not charged, because the server decides when notes are written.
         self.propose_as(&actor.without_device(), command).await
     }
 

@@ -2,9 +2,9 @@
 //! delivered to a webhook.
 
 use futures::future::join_all;
-use roost_base::admission::Budget;
+use roost_base::admission_policy::Budget;
 use roost_base::auth::Hash;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_proto::admin::ChangeServiceResponse;
@@ -54,8 +54,13 @@ impl Accounts {
         let identity = self.deviceless_identity(user);
         let account = self.account(identity.caller(), &identity.user).await?;
         let hash = Some(Hash::of(token.as_bytes()));
-        let tokens = account.service.as_ref().map_or(&[][..], |it| &it.tokens);
-        let Some(stored_token) = tokens.iter().find(|it| Hash::from_stored(&it.hash) == hash)
+        let tokens = account
+            .service
+            .as_ref()
+            .map_or(&[][..], |item| &item.tokens);
+        let Some(stored_token) = tokens
+            .iter()
+            .find(|item| Hash::from_stored(&item.hash) == hash)
         else {
             return reject().await;
         };

@@ -2,7 +2,7 @@
 
 use roost_base::auth::{ClusterSecret, DeviceKey, Hash, SECRET_BYTES};
 use roost_base::config::SmsProvider;
-use roost_base::types::{UserId, validate_device_name};
+use roost_base::ids::{UserId, validate_device_name};
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{
@@ -77,14 +77,14 @@ impl Accounts {
         let key_hash =
             validate_new_device(&request.device_name, &request.key, &request.server_key)?;
         let command = register_command(&self.secret(), request, key_hash);
-        let added = self
+        let outcome = self
             .propose_add_device(
                 self.anonymous_caller(connection),
                 &user,
                 command::Command::Register(command),
             )
             .await?;
-        Ok(registration(&user, added))
+        Ok(registration(&user, outcome))
     }
 
     /// Adds a device to an account, using the link code shown on one of its other devices.
@@ -116,10 +116,10 @@ impl Accounts {
                 .into(),
             ..AddDevice::default()
         });
-        let added = self
+        let outcome = self
             .propose_add_device(self.anonymous_caller(connection), &user, command)
             .await?;
-        Ok(registration(&user, added))
+        Ok(registration(&user, outcome))
     }
 }
 
@@ -178,10 +178,10 @@ fn normalize_code(code: &str) -> String {
     chars.map(|c| c.to_ascii_uppercase()).collect()
 }
 
-fn registration(user: &UserId, added: DeviceOutcome) -> Registration {
+fn registration(user: &UserId, outcome: DeviceOutcome) -> Registration {
     Registration {
         user: user.to_string(),
-        device: added.device,
-        incarnation: added.incarnation,
+        device: outcome.device,
+        incarnation: outcome.incarnation,
     }
 }

@@ -15,14 +15,15 @@ use super::*;
 
 const ANN: &str = "+4915100000001";
 
-/// Returns the accounts of a cluster that has SMS enabled and whose shards apply every command.
-fn accounts(script: &Arc<MockPeers>) -> Accounts {
+/// Returns the account service of a cluster that has SMS enabled and whose shards apply every
+/// command.
+fn accounts(peers: &Arc<MockPeers>) -> Accounts {
     Accounts {
         sms: Sms {
             provider: SmsProvider::Webhook,
             ..Sms::default()
         },
-        ..Accounts::new(Limiter::new(router(script), &Default::default()))
+        ..Accounts::new(Limiter::new(router(peers), &Default::default()))
     }
 }
 
@@ -54,8 +55,8 @@ fn ann() -> Identity {
 /// the secret.
 #[tokio::test(start_paused = true)]
 async fn shard_never_sees_pin_or_secret() {
-    let script = accepting_shard();
-    let accounts = accounts(&script);
+    let peers = accepting_shard();
+    let accounts = accounts(&peers);
     let connection = Connection::default();
     let secret = bytes::Bytes::from_static(&[5; 32]);
     let request = RequestPinRequest {
@@ -63,13 +64,13 @@ async fn shard_never_sees_pin_or_secret() {
         secret: secret.clone(),
         country: "DE".to_owned(),
     };
-    let requested = accounts.request_pin(&connection, request).await.unwrap();
-    assert_eq!(requested.user, ANN);
-    for entered in ["00000", " 00000 ", "00001"] {
+    let response = accounts.request_pin(&connection, request).await.unwrap();
+    assert_eq!(response.user, ANN);
+    for pin in ["00000", " 00000 ", "00001"] {
         let request = VerifyPinRequest {
             user: ANN.to_owned(),
             secret: secret.clone(),
-            pin: entered.to_owned(),
+            pin: pin.to_owned(),
             device_name: "phone".to_owned(),
             key: vec![7; 32].into(),
             ..VerifyPinRequest::default()
@@ -77,14 +78,14 @@ async fn shard_never_sees_pin_or_secret() {
         accounts.verify_pin(&connection, request).await.unwrap();
     }
 
-    let proposed = script.proposed();
+    let commands = peers.proposed();
     let [
         command::Command::ReserveSms(_),
         command::Command::RequestPin(request),
         attempts @ ..,
-    ] = &proposed[..]
+    ] = &commands[..]
     else {
-        panic!("{proposed:?}");
+        panic!("{commands:?}");
     };
     assert_eq!(request.request, Hash::of(&secret).as_bytes()[..]);
     let attempts = attempts.iter().map(|command| match command {
@@ -102,8 +103,8 @@ async fn shard_never_sees_pin_or_secret() {
 
 #[tokio::test(start_paused = true)]
 async fn sign_up_is_limited_to_allowed_countries() {
-    let script = accepting_shard();
-    let mut accounts = accounts(&script);
+    let peers = accepting_shard();
+    let mut accounts = accounts(&peers);
     accounts.sms.countries = vec!["43".to_owned()];
     let request_pin = async |accounts: &Accounts, phone: &str| {
         let connection = Connection::default();
@@ -112,8 +113,8 @@ async fn sign_up_is_limited_to_allowed_countries() {
             secret: vec![5; 32].into(),
             country: String::new(),
         };
-        let requested = accounts.request_pin(&connection, request);
-        requested.await.map_err(|error| error.code()).err()
+        let response = accounts.request_pin(&connection, request);
+        response.await.map_err(|error| error.code()).err()
     };
     assert_eq!(
         request_pin(&accounts, ANN).await,
@@ -126,28 +127,28 @@ async fn sign_up_is_limited_to_allowed_countries() {
         request_pin(&accounts, "+43 664 1234567").await,
         Some(Code::SignUpDisabled)
     );
-    assert_eq!(script.proposed().len(), 2, "one request must send one SMS");
+    assert_eq!(peers.proposed().len(), 2, "one request must send one SMS");
 }
 
-/// The new device's command carries the hash that the old device's command stored, however the user
-/// types the code.
+/// The new device's command contains the same hash that the old device's command stored, regardless
+/// of how the user types the code.
 #[tokio::test(start_paused = true)]
 async fn link_code_ignores_case_and_separators() {
-    let script = accepting_shard();
-    let accounts = accounts(&script);
+    let peers = accepting_shard();
+    let accounts = accounts(&peers);
     let code = accounts.create_link_code(&ann()).await.unwrap().code;
-    let typed = format!("{} {}-{}", &code[..4], &code[4..8], &code[8..]).to_lowercase();
+    let typed_code = format!("{} {}-{}", &code[..4], &code[4..8], &code[8..]).to_lowercase();
     let request = LinkDeviceRequest {
         user: ANN.replace("+49", "0"),
         country: "DE".to_owned(),
-        code: typed,
+        code: typed_code,
         device_name: "laptop".to_owned(),
         key: vec![7; 32].into(),
         server_key: bytes::Bytes::new(),
     };
     let connection = Connection::default();
     accounts.link_device(&connection, request).await.unwrap();
-    match &script.proposed()[..] {
+    match &peers.proposed()[..] {
         [
             command::Command::CreateLink(link),
             command::Command::AddDevice(device),
@@ -159,18 +160,21 @@ async fn link_code_ignores_case_and_separators() {
 /// A client can log in with the generated password.
 #[tokio::test(start_paused = true)]
 async fn generated_password_matches_stored_keys() {
-    let script = accepting_shard();
+    let peers = accepting_shard();
     let request = AddPasswordDeviceRequest {
         device_name: "xmpp".to_owned(),
     };
-    let added = accounts(&script).add_password_device(&ann(), request).await;
-    let keys = PasswordKeys::derive(ANN, &added.unwrap().password);
-    let [command::Command::AddDevice(device)] = &script.proposed()[..] else {
-        panic!("{:?}", script.proposed());
+    let response = accounts(&peers).add_password_device(&ann(), request).await;
+    let keys = PasswordKeys::derive(ANN, &response.unwrap().password);
+    let [command::Command::AddDevice(device)] = &peers.proposed()[..] else {
+        panic!("{:?}", peers.proposed());
     };
     assert!(device.has_password && device.by_device == 1);
-    let stored = Some(&*device.key_hash);
-    assert!(roost_base::auth::is_valid_device_key(&keys.client, stored));
+    let stored_hash = Some(&*device.key_hash);
+    assert!(roost_base::auth::is_valid_device_key(
+        &keys.client,
+        stored_hash
+    ));
     assert_eq!(device.server_key, keys.server[..]);
 }
 
@@ -192,9 +196,9 @@ fn shard_with_key(key: &'static [u8]) -> Arc<MockPeers> {
         } else {
             Code::Unauthenticated
         };
-        let unknown = || client_errors::permanent(code, "wrong key");
+        let wrong_key_error = || client_errors::permanent(code, "wrong key");
         let authenticated = Authenticated {
-            error: (login.key != key).then(unknown),
+            error: (login.key != key).then(wrong_key_error),
             has_password: true,
             ..Authenticated::default()
         };

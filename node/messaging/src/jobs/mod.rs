@@ -2,7 +2,7 @@
 //!
 //! A [`Worker`] takes due jobs from the shards that this node leads, passes them to its
 //! [`JobHandler`], and proposes `FinishJob`. Until then a job stays in its shard's timers, so if
-//! the node crashes, the next leader's node runs the job, possibly for the second time.
+//! the node crashes, the next leader runs the job, possibly a second time.
 
 pub(crate) mod egress_proxy;
 pub(crate) mod http_client;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_cluster::replica::ExternalJob;
 use roost_cluster::router::Router;
 use roost_proto::storage::{FinishJob, JobId, command};
@@ -49,7 +49,7 @@ pub enum AttemptOutcome {
 pub struct Worker<S> {
     router: Arc<Router>,
     handler: S,
-    /// Jobs in progress. A re-elected leader offers its jobs again.
+    /// Jobs in progress, tracked to skip duplicates: a re-elected leader dispatches its jobs again.
     in_progress: Mutex<Vec<(ShardId, JobId)>>,
 }
 

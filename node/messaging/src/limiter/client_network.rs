@@ -1,7 +1,8 @@
 //! The network of an unauthenticated client: one IPv4 address or one IPv6 prefix.
 //!
-//! Non-public addresses, such as loopback, are not limited. An external client has one only behind
-//! a proxy that is missing from the `[proxy]` settings, and in that case all clients share it.
+//! Non-public addresses, such as loopback, are not limited. An external client appears to have a
+//! non-public address only behind a proxy that is missing from the `[proxy]` settings, and in that
+//! case all clients share that address.
 
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -1,18 +1,20 @@
-//! Per-user message rate limits, which keep a flood by one user from slowing others down.
+//! Per-user message rate limits, which keep a flood by one user from slowing other users down.
 //!
-//! All of a user's sessions share one rate. If the user has several devices, each may use half of
-//! it. A message over the limit gets a retryable `OVERLOADED` with a retry delay. Each rejected
-//! message gets a different delay, so that the retries are staggered.
+//! All of a user's sessions share one rate limit. If the user has several devices, each may use
+//! half of it. A message over the limit gets a retryable `OVERLOADED` with a retry delay. Each
+//! rejected message gets a different delay, so that the retries are staggered.
 //!
-//! The entries that a user's group messages fan out to count against a second rate of the same
-//! size. Only the group's shard knows how many there are, so they are charged afterwards, and the
-//! worst case is reserved until then.
+//! The entries that a user's group messages fan out to count against a second rate limit of the
+//! same size. Only the group's shard knows the number of entries, so they are charged afterwards,
+//! and the worst-case cost is reserved until then.
 //!
 //! The limits apply across all nodes, although messages never wait for another node. Each node
-//! counts locally and reports every second's worth of usage to the leader of the user's shard,
-//! which responds with the time that the user must wait.
+//! counts locally. Whenever a user has consumed one second's worth of the rate, the node reports
+//! that usage to the leader of the user's shard, which responds with the time that the user must
+//! wait.
 //!
-//! A user's state is retained until both rates have recovered, so reconnecting gains nothing.
+//! A user's state is retained until both limits have fully replenished, so reconnecting does not
+//! reset them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -21,9 +23,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_base::admission::{Budget, MessageCost};
-use roost_base::limits::{Gcra, prune};
-use roost_base::types::{CANARY_PREFIX, ShardId, UserId, user_hash};
+use roost_base::admission_policy::{Budget, MessageCost};
+use roost_base::ids::{CANARY_PREFIX, ShardId, UserId, user_hash};
+use roost_base::rate_limits::{Gcra, prune};
 use roost_base::{config, metrics};
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::peer::Charge;
@@ -34,13 +36,13 @@ use roost_state::shard::groups::group_receipts::MEMBERS_MAX;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Burst size: a user may send this much time's worth of the rate without waiting.
+/// Burst size, expressed as time at the configured rate. A user may send this much without waiting.
 const BURST: Duration = Duration::from_secs(10);
 /// Amount of usage that triggers a report to the leader of the user's shard. Few users ever reach
 /// it.
 const REPORT_THRESHOLD: Duration = Duration::from_secs(1);
 /// Minimum suggested retry delay. A few large retries cost less than many small ones.
-const WAIT_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// Maximum suggested retry delay.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
@@ -51,7 +53,8 @@ const ENVELOPE_BYTES_MAX: u64 = 384;
 /// Maximum number of bursts that one user's commands may reserve on a node. Allowing several keeps
 /// an unresponsive shard from delaying groups on other shards.
 const RESERVED_BURSTS_MAX: usize = 4;
-/// Maximum fan-out debt for which a command is delayed. A larger debt rejects the command.
+/// Maximum time that a command is delayed to pay off fan-out debt. If the debt is larger, the
+/// command is rejected.
 const FAN_OUT_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The rate limiters of all users on this node.
@@ -121,13 +124,13 @@ impl SendRates {
         )
     }
 
-    /// Returns the rate of a device, or `None` if it is not limited.
+    /// Returns a device's rate limiter, or `None` if the device is not limited.
     pub(crate) fn for_device(&self, user: &UserId, device: u32) -> Option<DeviceRate> {
         let user = self.for_user(user)?;
         Some(DeviceRate { device, user })
     }
 
-    /// The canary is never limited, because it sends to every shard.
+    /// Returns a user's rate limiter. The canary is never limited, because it sends to every shard.
     fn for_user(&self, user: &UserId) -> Option<Arc<UserRate>> {
         if self.per_second() == (0, 0) || user.as_str().starts_with(CANARY_PREFIX) {
             return None;
@@ -220,11 +223,11 @@ impl SendRates {
     /// burst in the worst case.
     pub(crate) fn group_batch_max(&self, body_bytes: impl Iterator<Item = usize>) -> usize {
         let mut worst_case = Duration::ZERO;
-        let fitting = body_bytes.take_while(|&bytes| {
+        let batch = body_bytes.take_while(|&bytes| {
             worst_case += self.fan_out_max(bytes);
             worst_case <= BURST
         });
-        fitting.count().max(1)
+        batch.count().max(1)
     }
 
     fn fan_out_cost(&self, FanOut { entries, bytes }: FanOut) -> Duration {
@@ -240,13 +243,13 @@ impl SendRates {
     }
 
     /// Reports this node's usage to the leader of the user's shard.
-    fn report_usage(&self, user: &Arc<UserRate>, sent: Duration, budget: Budget) {
+    fn report_usage(&self, user: &Arc<UserRate>, usage: Duration, budget: Budget) {
         let (router, user) = (Arc::clone(&self.router), Arc::clone(user));
         let shutdown = router.context.shutdown.clone();
         let charge = Charge {
             payer: user.user_hash,
             budget: budget as u32,
-            cost_us: sent.as_micros() as u64,
+            cost_us: usage.as_micros() as u64,
             // Each node reports its usage in chunks.
             burst_us: (BURST + REPORT_THRESHOLD).as_micros() as u64,
             mode: Mode::Force.into(),
@@ -256,11 +259,11 @@ impl SendRates {
             if let Ok(wait) = router.charge(user.shard, charge).await
                 && !wait.is_zero()
             {
-                let mut sent = user.state.lock();
+                let mut usage = user.state.lock();
                 let meter = if budget == Budget::FanOut {
-                    &mut sent.fan_out
+                    &mut usage.fan_out
                 } else {
-                    &mut sent.messages
+                    &mut usage.messages
                 };
                 meter.gcra.raise(Instant::now(), BURST + wait);
             }
@@ -293,28 +296,30 @@ impl UserRate {
         cost: Duration,
         has_other_devices: bool,
     ) -> Result<Duration, Duration> {
-        let (mut sent, now) = (self.state.lock(), Instant::now());
-        let sent = &mut *sent;
-        let device_gcra = sent.devices.entry(device).or_insert(Gcra(now));
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let state = &mut *state;
+        let device_gcra = state.devices.entry(device).or_insert(Gcra(now));
         // A device may use half of its user's rate, so each message costs it twice as much.
         let (share, wait) = if has_other_devices {
             (2 * cost, device_gcra.wait(now, 2 * cost, BURST))
         } else {
             Default::default()
         };
-        let wait = wait.max(sent.messages.gcra.wait(now, cost, BURST));
+        let wait = wait.max(state.messages.gcra.wait(now, cost, BURST));
         if !wait.is_zero() {
-            return Err(sent.schedule_retry(now, wait, cost));
+            return Err(state.schedule_retry(now, wait, cost));
         }
         device_gcra.charge(now, share);
-        Ok(sent.messages.add(now, cost))
+        Ok(state.messages.add(now, cost))
     }
 
     /// Whether a full burst is available, as if the user had never sent anything.
     fn has_recovered(&self) -> bool {
-        let (sent, now) = (self.state.lock(), Instant::now());
-        let meters = [&sent.messages, &sent.fan_out];
-        meters.iter().all(|it| it.gcra.outstanding(now).is_zero())
+        let (state, now) = (self.state.lock(), Instant::now());
+        let meters = [&state.messages, &state.fan_out];
+        meters
+            .iter()
+            .all(|meter| meter.gcra.outstanding(now).is_zero())
     }
 
     /// Returns the time until the fan-out rate is out of debt.
@@ -364,19 +369,19 @@ impl RateState {
     fn schedule_retry(&mut self, now: Instant, wait: Duration, cost: Duration) -> Duration {
         let next_slot = self.next_retry_at + cost;
         self.next_retry_at = next_slot.max(now + wait).min(now + WAIT_MAX);
-        (self.next_retry_at - now).max(WAIT_MIN)
+        (self.next_retry_at - now).max(RETRY_DELAY_MIN)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use roost_base::limits::KeyedRateLimiter;
+    use roost_base::rate_limits::KeyedRateLimiter;
     use roost_cluster::testing::{MockPeers, charge_response, router};
 
     use super::*;
 
     fn rates_with_leader(
-        script: &Arc<MockPeers>,
+        peers: &Arc<MockPeers>,
         messages_per_second: u32,
         bytes_per_second: u64,
     ) -> SendRates {
@@ -385,7 +390,7 @@ mod tests {
             bytes_per_second,
             ..config::Session::default()
         };
-        SendRates::new(&settings, router(script))
+        SendRates::new(&settings, router(peers))
     }
 
     fn rates(messages_per_second: u32, bytes_per_second: u64) -> SendRates {
@@ -450,10 +455,13 @@ mod tests {
                 fan_out: Some(entries(10_000)),
             })
         };
-        let all = (0..100).map(|_| rates.fan_out(&alice, None, command()));
-        let outcomes = futures::future::join_all(all).await;
-        let passed = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
-        assert!(passed <= RESERVED_BURSTS_MAX + 1, "{passed}");
+        let commands = (0..100).map(|_| rates.fan_out(&alice, None, command()));
+        let outcomes = futures::future::join_all(commands).await;
+        let admitted_count = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+        assert!(
+            admitted_count <= RESERVED_BURSTS_MAX + 1,
+            "{admitted_count}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -480,8 +488,8 @@ mod tests {
         let rates = rates(10, 0);
         assert_eq!(send_until_rejected(&rates, 1, 0, false), 100);
         let rate = rates.for_device(&user("alice"), 1).expect("limited");
-        let rejected = |_| charge_one(&rates, &rate, false).expect_err("over the rate");
-        let waits: Vec<Duration> = (0..50).map(rejected).collect();
+        let retry_delay = |_| charge_one(&rates, &rate, false).expect_err("over the rate");
+        let waits: Vec<Duration> = (0..50).map(retry_delay).collect();
         assert!(waits.is_sorted() && waits[49] >= Duration::from_secs(4));
         let start = Instant::now();
         for wait in waits {
@@ -490,7 +498,7 @@ mod tests {
         }
     }
 
-    /// A flooding device leaves the user's other devices their share.
+    /// A flooding device cannot use up the share of the user's other devices.
     #[tokio::test(start_paused = true)]
     async fn one_device_gets_at_most_half_of_user_rate() {
         let rates = rates(10, 0);
@@ -532,9 +540,9 @@ mod tests {
         const SECONDS: usize = 60;
         let limiter = KeyedRateLimiter::default();
         let leader = move |_, request: &_| charge_response(&limiter, request);
-        let script = Arc::new(MockPeers::new(leader));
+        let peers = Arc::new(MockPeers::new(leader));
         let nodes: Vec<_> = (0..NODES)
-            .map(|_| rates_with_leader(&script, 10, 0))
+            .map(|_| rates_with_leader(&peers, 10, 0))
             .collect();
         let mut sent = 0;
         for _ in 0..10 * SECONDS {
@@ -544,11 +552,11 @@ mod tests {
                 .sum::<usize>();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let allowed = 10 * (SECONDS + BURST.as_secs() as usize);
+        let limit = 10 * (SECONDS + BURST.as_secs() as usize);
         // Until the first response, each node admits its own burst.
         assert!(
-            (allowed..allowed + 10 * 10 * NODES).contains(&sent),
-            "{sent} of {allowed}"
+            (limit..limit + 10 * 10 * NODES).contains(&sent),
+            "{sent} of {limit}"
         );
     }
 }

@@ -1,13 +1,13 @@
-//! Enforces the [admission table](roost_base::admission). Every query and command that a client
+//! Enforces the [admission table](roost_base::admission_policy). Every query and command that a client
 //! causes passes through the [`Limiter`], which charges the caller first and then calls the router.
 //!
 //! Sessions charge their frames to [`message_rates`] instead, because a message must not wait for
 //! another node. A test checks that no other code that serves clients calls the router.
 
 mod client_network;
-mod lookups;
+mod lookup_budget;
 mod message_rates;
-mod sms;
+mod sms_budget;
 #[cfg(test)]
 mod tests;
 
@@ -18,10 +18,10 @@ use std::time::Duration;
 pub use client_network::Origin;
 pub(crate) use client_network::is_public;
 pub(crate) use message_rates::{DeviceRate, SendRates};
-use roost_base::admission::{Budget, BudgetScope, Effect, Reveals};
-use roost_base::limits::{KeyedRateLimiter, KeyedSemaphore, Quota};
-use roost_base::types::{ShardId, UserId, user_hash};
-use roost_base::{admission, config, metrics};
+use roost_base::admission_policy::{Budget, BudgetScope, Effect, Reveals};
+use roost_base::ids::{ShardId, UserId, user_hash};
+use roost_base::rate_limits::{KeyedRateLimiter, KeyedSemaphore, Quota};
+use roost_base::{admission_policy, config, metrics};
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::peer::charge::Mode;
 use roost_proto::peer::{Charge, shard_request, shard_response};
@@ -60,8 +60,8 @@ pub struct AdmittedQuery<'a> {
     caller: &'a Caller,
     shard: ShardId,
     query: shard_request::Request,
-    /// The rejection, if the caller may not currently look up this user.
-    allowed: Result<(), Error>,
+    /// An error if the caller may not currently look up the queried user.
+    lookup_check: Result<(), Error>,
     _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
@@ -106,24 +106,27 @@ impl Limiter {
         caller: &'a Caller,
         queries: Vec<(ShardId, shard_request::Request)>,
     ) -> Result<Vec<AdmittedQuery<'a>>, Error> {
-        let costs = queries.iter().map(|(_, query)| admission::query(query));
-        let (mut budgets, mut prepaid, mut checked) = (Vec::new(), Vec::new(), Vec::new());
+        let costs = queries
+            .iter()
+            .map(|(_, query)| admission_policy::query(query));
+        let (mut budgets, mut users_to_charge, mut users_to_check) =
+            (Vec::new(), Vec::new(), Vec::new());
         let mut is_large = false;
         for cost in costs {
             is_large |= cost.is_large;
             budgets.extend(cost.budget);
             match cost.reveals {
                 Reveals::Nothing => {}
-                Reveals::Account(user) => checked.push(user.to_owned()),
-                Reveals::Accounts(users) => prepaid.extend_from_slice(users),
+                Reveals::Account(user) => users_to_check.push(user.to_owned()),
+                Reveals::Accounts(users) => users_to_charge.extend_from_slice(users),
             }
         }
         budgets.sort_unstable_by_key(|budget| *budget as u32);
         for units in budgets.chunk_by(PartialEq::eq) {
             self.charge(caller, units[0], units.len()).await?;
         }
-        self.charge_lookups(caller, prepaid).await?;
-        let restriction = self.load_restriction(caller, checked).await?;
+        self.charge_lookups(caller, users_to_charge).await?;
+        let restriction = self.load_restriction(caller, users_to_check).await?;
         let permit = match caller.key().filter(|_| is_large) {
             Some(payer) => Some(Arc::new(self.large_calls.acquire(payer).await)),
             None => None,
@@ -133,7 +136,7 @@ impl Limiter {
             limiter: self,
             caller,
             shard,
-            allowed: match admission::query(&query).reveals {
+            lookup_check: match admission_policy::query(&query).reveals {
                 Reveals::Account(user) => restriction.check(user),
                 Reveals::Nothing | Reveals::Accounts(_) => Ok(()),
             },
@@ -177,16 +180,16 @@ impl Limiter {
         shard: ShardId,
         command: Command,
     ) -> Result<outcome::Outcome, Error> {
-        let cost = admission::command(&command).cost;
+        let cost = admission_policy::command(&command).cost;
         if let Some(budget) = cost.budget {
             self.charge(&caller, budget, 1).await?;
         }
-        let revealed = match cost.reveals {
+        let looked_up_users = match cost.reveals {
             Reveals::Nothing => Vec::new(),
             Reveals::Account(user) => vec![user.to_owned()],
             Reveals::Accounts(users) => users.to_vec(),
         };
-        self.charge_lookups(&caller, revealed).await?;
+        self.charge_lookups(&caller, looked_up_users).await?;
         let (limiter, effect) = (Arc::clone(self), cost.effect);
         // Runs in its own task, so that a client cannot avoid the charge for an effect by
         // disconnecting.
@@ -205,7 +208,7 @@ impl Limiter {
         task.await.unwrap_or_else(on_shutdown)
     }
 
-    /// Proposes a command, and settles the cost of its effect.
+    /// Proposes a command, and charges or refunds the caller for its side effect.
     async fn propose_and_settle(
         self: &Arc<Self>,
         caller: &Caller,
@@ -245,30 +248,30 @@ impl Limiter {
         mut batch: Send,
         timeout: Duration,
     ) -> Result<Outcome, Error> {
-        // The rare paths are boxed, because every batch in flight has the size of this future.
+        // The rare paths are boxed, because every batch in flight allocates a future of this size.
         if UserId::is_group(to.as_str()) {
             let bodies = batch.items.iter().map(|item| item.body.len());
             let worst_case = bodies.map(|bytes| self.rates.fan_out_max(bytes)).sum();
             let submit = self.submit(shard, Command::Send(batch), timeout);
             return Box::pin(self.rates.fan_out(user, Some(worst_case), submit)).await;
         }
-        let mut allowed = Ok(());
+        let mut lookup_check = Ok(());
         if is_restricted.load(Ordering::Relaxed) {
-            allowed = Box::pin(self.check_recipient(user, is_restricted, to)).await;
-            batch.is_restricted = allowed.is_err();
+            lookup_check = Box::pin(self.check_recipient(user, is_restricted, to)).await;
+            batch.is_restricted = lookup_check.is_err();
         }
         let outcome = self.submit(shard, Command::Send(batch), timeout).await;
         match &outcome {
             Ok(Outcome {
-                outcome: Some(outcome::Outcome::Send(sent)),
+                outcome: Some(outcome::Outcome::Send(send_outcome)),
                 ..
-            }) if sent.has_no_account => {
+            }) if send_outcome.has_no_account => {
                 if Box::pin(self.charge_miss(user, to.as_str())).await? {
                     is_restricted.store(true, Ordering::Relaxed);
                 }
             }
             // Only the sender's shard knows how long to wait.
-            Err(error) if error.code() == Code::TooManyRequests => allowed?,
+            Err(error) if error.code() == Code::TooManyRequests => lookup_check?,
             Ok(_) | Err(_) => {}
         }
         outcome
@@ -354,8 +357,8 @@ impl AdmittedQuery<'_> {
     /// # Errors
     /// Same as [`Limiter::query`].
     pub async fn send(self) -> Result<shard_response::Response, Error> {
-        self.allowed?;
-        let revealed = match admission::query(&self.query).reveals {
+        self.lookup_check?;
+        let looked_up_users = match admission_policy::query(&self.query).reveals {
             Reveals::Account(user) => Some(user.to_owned()),
             Reveals::Nothing | Reveals::Accounts(_) => None,
         };
@@ -364,7 +367,7 @@ impl AdmittedQuery<'_> {
         let response = router.request(self.shard, self.query, timeout).await;
         let response = response.map_err(|error| client_errors::from_router(&error))?;
         if let (shard_response::Response::NoAccount(_), Some(peer), Caller::User(user)) =
-            (&response, revealed, self.caller)
+            (&response, looked_up_users, self.caller)
         {
             self.limiter.charge_miss(user, &peer).await?;
         }

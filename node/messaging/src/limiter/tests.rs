@@ -21,7 +21,7 @@ fn network(address: &str) -> Caller {
 /// leader.
 fn limiter(leaderless: Option<u32>) -> Arc<Limiter> {
     let budgets = KeyedRateLimiter::default();
-    let script = MockPeers::new(move |_, request| {
+    let peers = MockPeers::new(move |_, request| {
         if matches!(&request.request, Some(request::Request::Shard(to)) if Some(to.shard) == leaderless)
         {
             return None;
@@ -35,15 +35,15 @@ fn limiter(leaderless: Option<u32>) -> Arc<Limiter> {
         })
     });
     Limiter::new(
-        router_with_shards(2, &Arc::new(script)),
+        router_with_shards(2, &Arc::new(peers)),
         &config::Session::default(),
     )
 }
 
 async fn request_pin(limiter: &Arc<Limiter>, from: &str) -> bool {
     let command = Command::RequestPin(RequestPin::default());
-    let requested = limiter.propose(network(from), ShardId(1), command);
-    requested.await.is_ok()
+    let proposal = limiter.propose(network(from), ShardId(1), command);
+    proposal.await.is_ok()
 }
 
 /// Returns how many of the default 1,000 daily SMS one address can use.
@@ -54,8 +54,8 @@ async fn sms_sent_per_day(limiter: &Arc<Limiter>, verifies: bool) -> usize {
             sent += 1;
             if verifies {
                 let command = Command::Register(Register::default());
-                let verified = limiter.propose(network("192.0.2.1"), ShardId(1), command);
-                verified.await.unwrap();
+                let proposal = limiter.propose(network("192.0.2.1"), ShardId(1), command);
+                proposal.await.unwrap();
             }
         }
         tokio::time::sleep(Duration::from_secs(59)).await;
@@ -137,11 +137,15 @@ fn clients_reach_shards_only_through_limiter() {
     };
     let files = CLIENT_FACING
         .iter()
-        .flat_map(|it| list_files(&source.join(it)));
-    let is_exempt = |path: &PathBuf| EXEMPT.iter().any(|it| path.starts_with(source.join(it)));
-    let (exempt, bypassing): (Vec<_>, Vec<_>) = files.filter(calls_router).partition(is_exempt);
+        .flat_map(|prefix| list_files(&source.join(prefix)));
+    let is_exempt = |path: &PathBuf| {
+        EXEMPT
+            .iter()
+            .any(|prefix| path.starts_with(source.join(prefix)))
+    };
+    let (exempt, violations): (Vec<_>, Vec<_>) = files.filter(calls_router).partition(is_exempt);
     assert!(!exempt.is_empty(), "the search must find the exempt calls");
-    assert_eq!(bypassing, Vec::<PathBuf>::new());
+    assert_eq!(violations, Vec::<PathBuf>::new());
 }
 
 fn list_files(directory: &Path) -> Vec<PathBuf> {

@@ -15,7 +15,7 @@ use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt as _, parse_url_opts};
 use reqwest::Url;
 use roost_base::config;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_cluster::blobs::{BLOCK_BYTES, BlobId};
 use roost_cluster::tls;
 use tokio::io::AsyncWriteExt as _;
@@ -28,7 +28,7 @@ const PART_BYTES: usize = 8 << 20;
 /// Maximum number of in-flight parts per file.
 const PARTS_MAX: usize = 2;
 /// Maximum number of concurrent requests when deleting a stopped cluster's files.
-const DELETIONS_MAX: usize = 16;
+const CONCURRENT_DELETES_MAX: usize = 16;
 /// Timeout for one request, unless `AWS_TIMEOUT` overrides it. A slow link needs this long for
 /// several concurrent parts.
 const REQUEST_TIMEOUT_OPTION: (&str, &str) = ("timeout", "120 seconds");
@@ -36,7 +36,7 @@ const REQUEST_TIMEOUT_OPTION: (&str, &str) = ("timeout", "120 seconds");
 /// Interval between a cluster's heartbeats.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// Time without a heartbeat after which a cluster is considered stopped.
-const STOPPED_AFTER: Duration = Duration::from_secs(3 * 3_600);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
 
 const HEARTBEAT: &str = "heartbeat";
 
@@ -56,7 +56,7 @@ impl Usage {
     /// Returns whether the cluster has sent a heartbeat in the three hours before `now_ms`.
     #[must_use]
     pub fn may_be_running(&self, now_ms: u64) -> bool {
-        Duration::from_millis(now_ms.saturating_sub(self.heartbeat_ms)) < STOPPED_AFTER
+        Duration::from_millis(now_ms.saturating_sub(self.heartbeat_ms)) < HEARTBEAT_TIMEOUT
     }
 }
 
@@ -147,7 +147,7 @@ impl Bucket {
             .try_filter(|path| std::future::ready(is_cluster_object(&self.relative_parts(path))));
         let deletions = owned_paths.map(async |path| self.store.delete(&path?).await);
         deletions
-            .buffer_unordered(DELETIONS_MAX)
+            .buffer_unordered(CONCURRENT_DELETES_MAX)
             .try_collect()
             .await
     }
@@ -217,7 +217,8 @@ impl Bucket {
     }
 }
 
-/// Returns whether a cluster could have written an object at this path under its id.
+/// Returns whether `path`, relative to a cluster's prefix, names an object that the cluster could
+/// have written.
 fn is_cluster_object(path: &[String]) -> bool {
     match path {
         [name] => name == HEARTBEAT,

@@ -19,8 +19,8 @@ use std::time::Duration;
 pub use bucket::{Bucket, Usage, open_s3};
 use bytes::Bytes;
 use futures::future::join_all;
-use roost_base::limits::{ByteThrottle, KeyedSemaphore};
-use roost_base::types::{NodeId, ShardId, UserId};
+use roost_base::ids::{NodeId, ShardId, UserId};
+use roost_base::rate_limits::{ByteThrottle, KeyedSemaphore};
 use roost_cluster::blobs::BlobId;
 use roost_cluster::context::NodeContext;
 use roost_cluster::listener::Connection;
@@ -53,7 +53,8 @@ pub struct Media {
     limiter: Arc<Limiter>,
     bucket: Option<Bucket>,
     upload_throttle: ByteThrottle,
-    /// Each user waits on `upload_throttle` with one block at a time, so users get equal shares.
+    /// Limits each user to one block at a time waiting on `upload_throttle`, so that users get
+    /// equal shares.
     upload_slots: KeyedSemaphore<1>,
     transfers: Transfers,
 }
@@ -99,8 +100,8 @@ impl NewFile {
                 "the file's recipient is not a valid user or group",
             ),
         ];
-        let found = problems.into_iter().find(|(is_found, _)| *is_found);
-        found.map(|(_, reason)| reason)
+        let problem = problems.into_iter().find(|(is_present, _)| *is_present);
+        problem.map(|(_, reason)| reason)
     }
 }
 
@@ -156,7 +157,8 @@ impl Media {
     }
 
     /// Like [`Media::start_transfer`], for anyone who has a link to one of `owner`'s files. The
-    /// transfer is attributed to the network, or to the owner if the address does not identify one.
+    /// transfer is attributed to the client's network, or to the owner if the client's address is
+    /// not public.
     ///
     /// # Errors
     /// Same as [`Media::start_transfer`].
@@ -177,8 +179,8 @@ impl Media {
     /// Begins an upload. Returns the file's id.
     ///
     /// # Errors
-    /// `TOO_LARGE`, `INVALID`, `QUEUE_FULL` if the user's files take up too much space,
-    /// or a rejection by the shard.
+    /// `TOO_LARGE`, `INVALID`, `QUEUE_FULL` if the user's files take up too much space, or a
+    /// rejection by the shard.
     pub async fn begin_upload(&self, actor: &Identity, new_file: NewFile) -> Result<String, Error> {
         self.begin_upload_as(actor.caller(), actor, new_file).await
     }
@@ -260,8 +262,8 @@ impl Media {
     }
 
     /// Records that this device has downloaded a file or does not want it. The file is deleted once
-    /// every device that can receive its message has released it: the readers' devices and the
-    /// owner's other devices.
+    /// it has been released by every device that can receive the message with the file: the
+    /// readers' devices and the owner's other devices.
     ///
     /// # Errors
     /// Same as [`Media::find`].
@@ -305,8 +307,10 @@ impl Media {
         users.retain(|user_id| user_id != owner.as_str());
         users.push(owner.to_string());
         let has_released = |user_id: &str, device: Option<u32>| {
-            let mut released = file.released.iter();
-            released.any(|it| it.user == user_id && device.is_none_or(|device| it.device == device))
+            let mut releases = file.released.iter();
+            releases.any(|release| {
+                release.user == user_id && device.is_none_or(|device| release.device == device)
+            })
         };
         // Usually some reader has not released the file yet, so no account needs to be read.
         if !users.iter().all(|user_id| has_released(user_id, None)) {
@@ -325,7 +329,7 @@ impl Media {
                 return Ok(false);
             };
             let mut devices = account.devices.iter();
-            if !devices.all(|registered| has_released(&user_id, Some(registered.device))) {
+            if !devices.all(|account_device| has_released(&user_id, Some(account_device.device))) {
                 return Ok(false);
             }
         }
@@ -373,8 +377,8 @@ impl Media {
             id: id.to_owned(),
             step: Some(step),
         });
-        let changed = self.limiter.propose(caller, actor.shard, command);
-        changed.await.map(drop)
+        let proposal = self.limiter.propose(caller, actor.shard, command);
+        proposal.await.map(drop)
     }
 
     /// Finds a file that this user may read.
@@ -391,11 +395,11 @@ impl Media {
             user: owner.to_string(),
             id: id.to_owned(),
         });
-        let found = match self.query(actor, shard, request).await? {
-            shard_response::Response::Media(found) => found.media,
+        let result = match self.query(actor, shard, request).await? {
+            shard_response::Response::Media(result) => result.media,
             _ => None,
         };
-        let row = found.ok_or_else(file_not_found)?;
+        let row = result.ok_or_else(file_not_found)?;
         let may_read = actor.user == owner
             || (row.is_complete && row.reader == actor.user.as_str())
             || (row.is_complete && !self.group_members(actor, &row.reader).await?.is_empty());
@@ -504,7 +508,7 @@ impl Media {
 
     async fn read_from_nodes(&self, key: BlobKey, number: u64) -> Option<Bytes> {
         let holders = self.holders(key.0);
-        // While replicas are being moved, other nodes may have it.
+        // While replicas are being moved, other nodes may have the file.
         let placement = self.router.placement();
         let others = placement.nodes().keys();
         let others = others.filter(|node| !holders.contains(node));

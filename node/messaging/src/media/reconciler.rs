@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use roost_base::ids::ShardId;
 use roost_base::metrics;
-use roost_base::types::ShardId;
 use roost_cluster::blobs::{BLOCK_BYTES, BlobId, Blobs};
 use roost_cluster::replica;
 use roost_cluster::replica::{Replica, reader};
@@ -23,9 +23,9 @@ use tokio::time::{Instant, sleep};
 use super::{BLOCK_TIMEOUT, BlobKey, Media};
 use crate::limiter::Caller;
 
-/// After a round, the reconciler sleeps for this multiple of the round's duration, so that a large
-/// number of files stays cheap. The sleep is capped at `IDLE_INTERVALS_MAX` [intervals](interval),
-/// because files must be deleted and copied in time.
+/// After a round, the reconciler sleeps for this multiple of the round's duration, which limits the
+/// overhead on nodes with many files. The sleep is capped at `IDLE_INTERVALS_MAX`
+/// [intervals](interval), because files must be deleted and copied in time.
 const IDLE_FACTOR: u32 = 10;
 const IDLE_INTERVALS_MAX: u32 = 5;
 
@@ -34,8 +34,8 @@ pub(super) fn interval(media: &Media) -> Duration {
     purge_deadline(media) / 60
 }
 
-/// Returns the minimum age of a file to delete: ten minutes by default. A newer file's upload may
-/// have begun after the shard was queried.
+/// Returns the minimum age at which a file may be deleted: ten minutes by default. A newer file's
+/// upload may have begun after the shard was queried.
 pub(super) fn grace_period(media: &Media) -> Duration {
     purge_deadline(media) / 6
 }
@@ -69,16 +69,16 @@ pub(super) async fn run(media: Arc<Media>) {
     }
 }
 
-/// Deletes files that no row references, and files that have moved away with their shard. Only the
-/// shard leaders can identify them, because a local replica may lag.
+/// Deletes files that no row references, and files whose shard has moved to other nodes. Only the
+/// shard leaders can identify these files, because a local replica may lag.
 async fn delete_orphans(media: &Media) -> io::Result<()> {
     let blobs = &media.context().blobs;
     let hosts_shard = |shard| media.holders(shard).contains(&media.context().node_id);
     let mut candidates: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
-    for found in on_disk(blobs, Blobs::list).await? {
+    for blob in run_blocking(blobs, Blobs::list).await? {
         // No grace period is needed once this node has left the shard.
-        if found.age > grace_period(media) || !hosts_shard(found.shard) {
-            candidates.entry(found.shard).or_default().push(found.id);
+        if blob.age > grace_period(media) || !hosts_shard(blob.shard) {
+            candidates.entry(blob.shard).or_default().push(blob.id);
         }
     }
     for (shard, ids) in candidates {
@@ -88,27 +88,29 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
             ids
         };
         for ids in ids.chunks(QUERY_FILES_MAX) {
-            let Some(referenced) = query_referenced(media, shard, ids).await else {
+            let Some(referenced_ids) = query_referenced(media, shard, ids).await else {
                 tracing::warn!(%shard, "shard is not responding; deferring the cleanup of its files");
                 break;
             };
             for id in ids.iter().copied() {
-                let is_needed = referenced.contains(&id)
+                let is_needed = referenced_ids.contains(&id)
                     && (hosts_shard(shard) || !has_moved(media, (shard, id)).await);
                 if is_needed {
                     continue;
                 }
-                if let Err(error) = on_disk(blobs, move |blobs| blobs.delete(shard, id)).await {
+                if let Err(error) = run_blocking(blobs, move |blobs| blobs.delete(shard, id)).await
+                {
                     tracing::warn!(%error, "failed to delete a user file; will retry later");
                 }
             }
         }
     }
-    on_disk(blobs, Blobs::refresh_has_files).await
+    run_blocking(blobs, Blobs::refresh_has_files).await
 }
 
-/// Returns the files in `ids` that the local replica of the shard does not reference. The others
-/// need no query to the leader: if the replica lags, they are deleted in a later round.
+/// Returns the files in `ids` that the local replica of the shard does not reference. Referenced
+/// files need no query to the leader: if the replica merely lags, they are deleted in a later
+/// round.
 async fn locally_unreferenced(media: &Media, shard: ShardId, ids: Vec<BlobId>) -> Vec<BlobId> {
     let replicas = media.router.replicas.all();
     let Some(replica) = replicas.iter().find(|replica| replica.shard() == shard) else {
@@ -149,8 +151,8 @@ async fn query_referenced(
         ids: ids.iter().map(ToString::to_string).collect(),
     });
     match media.limiter.query(&Caller::Trusted, shard, request).await {
-        Ok(shard_response::Response::Media(found)) => {
-            let ids = found.ids.iter().filter_map(|id| BlobId::parse(id));
+        Ok(shard_response::Response::Media(response)) => {
+            let ids = response.ids.iter().filter_map(|id| BlobId::parse(id));
             Some(ids.collect())
         }
         _ => None,
@@ -170,7 +172,7 @@ async fn has_moved(media: &Media, key: BlobKey) -> bool {
 
 /// Fetches files that this node's replicas reference but that are missing from its disk.
 async fn fetch_missing(media: &Media) {
-    let (started, mut missing) = (Instant::now(), 0);
+    let (started, mut missing_count) = (Instant::now(), 0);
     for replica in media.router.replicas.all() {
         let mut after = None;
         // A replica that cannot be read is replaced.
@@ -188,16 +190,18 @@ async fn fetch_missing(media: &Media) {
                     && !media.context().health.file_space_low();
                 match ensure_local_copy(media, (replica.shard(), blob), &row, has_time).await {
                     Ok(true) => {}
-                    Ok(false) => missing += 1,
+                    Ok(false) => missing_count += 1,
                     Err(error) => {
-                        missing += 1;
+                        missing_count += 1;
                         tracing::warn!(%error, "failed to store a copy of a user file");
                     }
                 }
             }
         }
     }
-    metrics::MISSING_FILES.handle().set(f64::from(missing));
+    metrics::MISSING_FILES
+        .handle()
+        .set(f64::from(missing_count));
 }
 
 async fn ensure_local_copy(
@@ -207,8 +211,8 @@ async fn ensure_local_copy(
     may_fetch: bool,
 ) -> io::Result<bool> {
     let stat = move |blobs: &Blobs| blobs.stat(key.0, key.1);
-    let stored = on_disk(&media.context().blobs, stat).await?;
-    if stored.is_complete || !row.is_complete {
+    let status = run_blocking(&media.context().blobs, stat).await?;
+    if status.is_complete || !row.is_complete {
         return Ok(true);
     }
     Ok(may_fetch && fetch(media, key, row).await?)
@@ -223,18 +227,18 @@ async fn fetch(media: &Media, key: BlobKey, row: &storage::Media) -> io::Result<
             return Ok(false);
         };
         let offset = number * BLOCK_BYTES as u64;
-        on_disk(blobs, move |blobs| blobs.write(shard, id, offset, &block)).await?;
+        run_blocking(blobs, move |blobs| blobs.write(shard, id, offset, &block)).await?;
     }
     let size = row.size;
-    let digest = on_disk(blobs, move |blobs| blobs.seal(shard, id, size)).await?;
+    let digest = run_blocking(blobs, move |blobs| blobs.seal(shard, id, size)).await?;
     if digest == row.digest {
         return Ok(true);
     }
-    on_disk(blobs, move |blobs| blobs.delete(shard, id)).await?;
+    run_blocking(blobs, move |blobs| blobs.delete(shard, id)).await?;
     Ok(false)
 }
 
-async fn on_disk<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     blobs: &Arc<Blobs>,
     work: impl FnOnce(&Blobs) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

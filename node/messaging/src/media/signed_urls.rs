@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_cluster::router::client_errors;
 use roost_proto::v1::{Code, Error};
 use subtle::ConstantTimeEq as _;
@@ -19,7 +19,7 @@ const SIGNATURE_BYTES: usize = 18;
 const NAME_CHARS_MAX: usize = 64;
 
 /// Bytes that are percent-encoded in a file name.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+const ESCAPED_BYTES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 /// The operation that a link grants to its holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,10 +86,12 @@ fn path_segment(name: &str) -> String {
     let tail = name
         .chars()
         .skip(name.chars().count().saturating_sub(NAME_CHARS_MAX));
-    let name: String = tail.map(|it| if is_safe(it) { it } else { '_' }).collect();
+    let name: String = tail
+        .map(|character| if is_safe(character) { character } else { '_' })
+        .collect();
     match name.trim_matches('.') {
         "" => "file".to_owned(),
-        _ => utf8_percent_encode(&name, ESCAPED).to_string(),
+        _ => utf8_percent_encode(&name, ESCAPED_BYTES).to_string(),
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) async fn run(media: Arc<Media>) {
         if last_heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
             match bucket.write_heartbeat().await {
                 Ok(()) => last_heartbeat = Some(Instant::now()),
-                // If the bucket is down, the round reports it.
+                // If the bucket is down, `run_round` reports the failure below.
                 Err(error) => {
                     tracing::debug!(%error, "failed to write the heartbeat to the bucket")
                 }
@@ -49,7 +49,8 @@ pub(super) async fn run(media: Arc<Media>) {
     }
 }
 
-/// Stops at the first failure, because the bucket is then likely to fail again.
+/// Runs one tiering round. Stops at the first failure, because the bucket is then likely to fail
+/// again.
 async fn run_round(media: &Media, bucket: &Bucket, should_sweep: bool) -> Result<()> {
     for replica in media.router.replicas.all() {
         if !replica.is_serving() {

@@ -49,7 +49,8 @@ struct Block {
 }
 
 impl Transfers {
-    /// Begins a transfer. The client is a user, or a network that uses links.
+    /// Begins a transfer. `client` identifies a user, or a network that accesses files through
+    /// links.
     pub(super) fn begin(&self, client: String, connection: &Connection) -> Result<Transfer, Error> {
         let mut active = self.0.lock();
         let client_count = active.iter().filter(|other| **other == client).count();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use roost_base::types::{NodeId, user_hash};
+use roost_base::ids::{NodeId, user_hash};
 use roost_cluster::blobs::BLOCK_BYTES;
 use roost_cluster::router::client_errors;
 use roost_proto::peer::media_request::Step;
@@ -37,15 +37,18 @@ impl Media {
         let stat_calls = nodes
             .iter()
             .map(|node| self.call(*node, key, Step::Stat(true), BLOCK_TIMEOUT));
-        let mut stored: Vec<u64> = join_all(stat_calls)
+        let mut stored_sizes: Vec<u64> = join_all(stat_calls)
             .await
             .into_iter()
             .flatten()
             .map(|response| response.stored.min(file.row.size - 1))
             .collect();
-        stored.sort_unstable_by(|a, b| b.cmp(a));
+        stored_sizes.sort_unstable_by(|a, b| b.cmp(a));
         let majority = nodes.len() / 2;
-        stored.get(majority).copied().ok_or_else(no_quorum_error)
+        stored_sizes
+            .get(majority)
+            .copied()
+            .ok_or_else(no_quorum_error)
     }
 
     /// Resumes one of this user's uploads at the offset returned by [`Media::stored_bytes`].
@@ -63,8 +66,8 @@ impl Media {
     }
 }
 
-/// Writes an upload's bytes to its nodes. A node is dropped after its first failure; the reconciler
-/// copies the rest to it later.
+/// Writes an upload's bytes to its nodes. A node is excluded after its first failure; the
+/// reconciler copies the file to that node later.
 pub struct Writer {
     media: Arc<Media>,
     owner: Identity,
@@ -119,20 +122,20 @@ impl Writer {
         Ok(())
     }
 
-    /// Deletes the bytes if the file has been deleted in the meantime, because they would not count
-    /// against the user's quota.
+    /// Checks that the file still exists. If it has been deleted in the meantime, deletes the
+    /// uploaded bytes too, because they would not count against the user's quota.
     async fn check_file_exists(&self) -> Result<(), Error> {
         let id = self.file.id.to_string();
-        let found = self
+        let result = self
             .media
             .find(&self.owner, self.owner.user.as_str(), &id)
             .await;
-        if matches!(&found, Err(error) if error.code() == Code::NotFound) {
+        if matches!(&result, Err(error) if error.code() == Code::NotFound) {
             self.media
                 .delete_blob((self.file.shard, self.file.id))
                 .await;
         }
-        found.map(drop)
+        result.map(drop)
     }
 
     async fn call_all(&self, step: Step, timeout: Duration) -> Vec<(NodeId, MediaResponse)> {
@@ -152,20 +155,20 @@ impl Writer {
     /// `INVALID` if the content does not match the declared digest, in which case the file is
     /// deleted; `UNAVAILABLE` without a majority.
     pub async fn finish(self) -> Result<(), Error> {
-        let sealing = tokio::spawn(self.seal());
-        sealing.await.unwrap_or_else(|_| Err(no_quorum_error()))
+        let task = tokio::spawn(self.seal());
+        task.await.unwrap_or_else(|_| Err(no_quorum_error()))
     }
 
     async fn seal(self) -> Result<(), Error> {
-        let sealed = self
+        let responses = self
             .call_all(Step::Seal(self.file.row.size), SEAL_TIMEOUT)
             .await;
-        let digests = || sealed.iter().map(|(_, response)| &response.digest);
-        let agreed = digests().find(|digest| {
-            let same = digests().filter(|other| other == digest);
-            digest.len() == DIGEST_BYTES && same.count() >= self.majority
+        let digests = || responses.iter().map(|(_, response)| &response.digest);
+        let majority_digest = digests().find(|digest| {
+            let matches = digests().filter(|other| other == digest);
+            digest.len() == DIGEST_BYTES && matches.count() >= self.majority
         });
-        let digest = agreed.ok_or_else(no_quorum_error)?.clone();
+        let digest = majority_digest.ok_or_else(no_quorum_error)?.clone();
         let id = self.file.id.to_string();
         let expected = &self.file.row.digest;
         if !expected.is_empty() && *expected != digest {

@@ -22,7 +22,8 @@ pub(super) struct Fcm {
     email: String,
     token_url: String,
     key: SigningKey,
-    /// The access token and its refresh time. Locked during a refresh, so that only one happens.
+    /// The access token and its refresh time. Locked during a refresh, so that only one refresh
+    /// runs at a time.
     access_token: Mutex<Option<(String, u64)>>,
 }
 
@@ -76,7 +77,7 @@ impl Fcm {
                 if status == StatusCode::UNAUTHORIZED {
                     *self.access_token.lock().await = None;
                 }
-                // A wrong project also yields "not found".
+                // The status alone is ambiguous, because a wrong project also yields "not found".
                 let reason = response.text().await.unwrap_or_default();
                 // The token is the only part of the request that comes from a client.
                 if reason.contains("UNREGISTERED") || status == StatusCode::BAD_REQUEST {

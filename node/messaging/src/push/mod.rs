@@ -134,11 +134,23 @@ impl PushClients {
 
     async fn deliver(&self, notification: &Notification<'_>) -> Result<(), Error> {
         match notification.target.service() {
-            PushService::Fcm => configured(self.fcm.as_ref())?.deliver(notification).await,
-            PushService::Apns => configured(self.apns.as_ref())?.deliver(notification).await,
-            PushService::Web => configured(self.web.as_ref())?.deliver(notification).await,
+            PushService::Fcm => {
+                require_configured(self.fcm.as_ref())?
+                    .deliver(notification)
+                    .await
+            }
+            PushService::Apns => {
+                require_configured(self.apns.as_ref())?
+                    .deliver(notification)
+                    .await
+            }
+            PushService::Web => {
+                require_configured(self.web.as_ref())?
+                    .deliver(notification)
+                    .await
+            }
             PushService::Webhook => {
-                configured(self.webhook.as_ref())?
+                require_configured(self.webhook.as_ref())?
                     .deliver(notification)
                     .await
             }
@@ -148,7 +160,7 @@ impl PushClients {
 }
 
 /// Returns the service if it is configured on this node.
-fn configured<S>(service: Option<&S>) -> Result<&S, Error> {
+fn require_configured<S>(service: Option<&S>) -> Result<&S, Error> {
     service.ok_or(Error::NotConfigured)
 }
 
@@ -172,7 +184,8 @@ impl PushHandler {
     /// Creates the handler for `service`.
     #[must_use]
     pub fn new(router: Arc<Router>, clients: Arc<PushClients>, service: PushService) -> Self {
-        // Prometheus sees no increase in a counter that first appears as 1.
+        // Initialize the counters, because Prometheus does not detect an increase in a counter
+        // whose first sample is 1.
         for result in ["sent", "retried", "invalid_token"] {
             metrics::PUSH_NOTIFICATIONS.of(result).increment(0);
         }
@@ -209,9 +222,9 @@ impl JobHandler for PushHandler {
         let Some(job::Job::Wake(wake)) = &job.job.job else {
             return AttemptOutcome::Finished;
         };
-        let sent = self.send(job, wake).await;
+        let send_result = self.send(job, wake).await;
         let now_ms = self.now_ms(job);
-        let (result, outcome) = match &sent {
+        let (result, outcome) = match &send_result {
             Ok(()) => {
                 let delay_ms = now_ms.saturating_sub(wake.planned_ms);
                 metrics::PUSH_DELAY
@@ -226,7 +239,7 @@ impl JobHandler for PushHandler {
             }
         };
         metrics::PUSH_NOTIFICATIONS.of(result).increment(1);
-        if let Err(error) = sent {
+        if let Err(error) = send_result {
             let service = self.service.as_str_name();
             let error = format!("{:#}", anyhow::Error::from(error));
             tracing::warn!(shard = %job.shard, service, error, result, "failed to send a push notification");

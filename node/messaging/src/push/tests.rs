@@ -93,8 +93,8 @@ fn generate_ec_key(directory: &TempDir) -> (PathBuf, Vec<u8>) {
     );
     let path = directory.path().join("key.pem");
     fs::write(&path, pem).unwrap();
-    let public = SigningKey::read_ec("push.test", &path);
-    (path, public.unwrap().public_key().to_vec())
+    let public_key = SigningKey::read_ec("push.test", &path);
+    (path, public_key.unwrap().public_key().to_vec())
 }
 
 /// Verifies a token's signature and returns its header and claims.
@@ -103,11 +103,11 @@ fn verify_jwt(
     algorithm: &'static dyn ring::signature::VerificationAlgorithm,
     key: &[u8],
 ) -> (Value, Value) {
-    let (signed, signature) = token.rsplit_once('.').unwrap();
+    let (signing_input, signature) = token.rsplit_once('.').unwrap();
     let signature = URL_SAFE_NO_PAD.decode(signature).unwrap();
     let key = UnparsedPublicKey::new(algorithm, key);
-    key.verify(signed.as_bytes(), &signature).unwrap();
-    let (header, claims) = signed.split_once('.').unwrap();
+    key.verify(signing_input.as_bytes(), &signature).unwrap();
+    let (header, claims) = signing_input.split_once('.').unwrap();
     let json = |part| serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).unwrap()).unwrap();
     (json(header), json(claims))
 }
@@ -137,7 +137,7 @@ async fn deliver(settings: &Push, target: &PushTarget, urgent: bool) -> Result<(
 #[tokio::test]
 async fn web_push_sends_signed_request_without_body() {
     let directory = tempfile::tempdir().unwrap();
-    let (web_key_file, public) = generate_ec_key(&directory);
+    let (web_key_file, public_key) = generate_ec_key(&directory);
     let mut server = MockPushServer::start(false, |path| match path {
         "/gone" => (404, Value::Null),
         _ => (201, Value::Null),
@@ -160,13 +160,15 @@ async fn web_push_sends_signed_request_without_body() {
     let authorization = header("authorization");
     let token = authorization.strip_prefix("vapid t=").unwrap();
     let (token, key) = token.split_once(", k=").unwrap();
-    assert_eq!(URL_SAFE_NO_PAD.decode(key).unwrap(), public);
-    let (head, claims) = verify_jwt(token, &ring_signature::ECDSA_P256_SHA256_FIXED, &public);
+    assert_eq!(URL_SAFE_NO_PAD.decode(key).unwrap(), public_key);
+    let (head, claims) = verify_jwt(token, &ring_signature::ECDSA_P256_SHA256_FIXED, &public_key);
     assert_eq!(head, json!({ "typ": "JWT", "alg": "ES256" }));
     assert_eq!(claims["aud"], server.url);
     assert_eq!(claims["exp"], NOON_MS / 1000 + 12 * 60 * 60);
-    let gone = target(PushService::Web, &format!("{}/gone", server.url));
-    let error = deliver(&settings, &gone, false).await.unwrap_err();
+    let expired_subscription = target(PushService::Web, &format!("{}/gone", server.url));
+    let error = deliver(&settings, &expired_subscription, false)
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::InvalidToken), "{error}");
 }
 
@@ -199,7 +201,7 @@ fn web_push_allows_only_listed_hosts() {
 #[tokio::test]
 async fn apns_sends_signed_request_over_http2() {
     let directory = tempfile::tempdir().unwrap();
-    let (apns_key_file, public) = generate_ec_key(&directory);
+    let (apns_key_file, public_key) = generate_ec_key(&directory);
     let mut server = MockPushServer::start(true, |path| match path {
         "/3/device/bad" => (400, json!({ "reason": "BadDeviceToken" })),
         "/3/device/0ff" => (400, json!({ "reason": "BadTopic" })),
@@ -225,7 +227,7 @@ async fn apns_sends_signed_request_over_http2() {
     assert_eq!(body["aps"]["alert"], json!({ "loc-key": "ROOST_MESSAGE" }));
     let authorization = header("authorization");
     let token = authorization.strip_prefix("bearer ").unwrap();
-    let (head, claims) = verify_jwt(token, &ring_signature::ECDSA_P256_SHA256_FIXED, &public);
+    let (head, claims) = verify_jwt(token, &ring_signature::ECDSA_P256_SHA256_FIXED, &public_key);
     assert_eq!(head["kid"], "KEY");
     assert_eq!(claims, json!({ "iss": "TEAM", "iat": NOON_MS / 1000 }));
     let rejected = async |token| deliver(&settings, &target(PushService::Apns, token), false).await;
@@ -282,8 +284,8 @@ async fn fcm_fetches_access_token_before_sending() {
     assert_eq!(body["message"]["android"]["ttl"], "60s");
 }
 
-/// A webhook that is down receives the notification later, and few calls in the meantime: a failed
-/// attempt reschedules the job.
+/// A failed attempt reschedules the job, so a webhook that is down receives the notification later
+/// and is rarely called in the meantime.
 #[tokio::test(start_paused = true)]
 async fn retries_later_when_service_is_down() {
     let directory = tempfile::tempdir().unwrap();
@@ -295,12 +297,12 @@ async fn retries_later_when_service_is_down() {
         webhook_secret_file: secret_file,
         ..Push::default()
     };
-    let script = Arc::new(MockPeers::new(|_, _| {
+    let peers = Arc::new(MockPeers::new(|_, _| {
         outcome_response(roost_proto::storage::outcome::Outcome::Done(
             roost_proto::storage::Done::default(),
         ))
     }));
-    let router = router(&script);
+    let router = router(&peers);
     let services = Arc::new(PushClients::load(&settings).unwrap());
     let handler = PushHandler::new(Arc::clone(&router), services, PushService::Webhook);
     let job = ExternalJob {
@@ -325,9 +327,9 @@ async fn retries_later_when_service_is_down() {
     sender.send(job).await.unwrap();
     drop(sender);
     Worker::new(router, handler).run(jobs).await;
-    let proposed = script.proposed();
-    let [roost_proto::storage::command::Command::FinishJob(finish)] = &proposed[..] else {
-        panic!("expected exactly one command: {proposed:?}");
+    let commands = peers.proposed();
+    let [roost_proto::storage::command::Command::FinishJob(finish)] = &commands[..] else {
+        panic!("expected exactly one command: {commands:?}");
     };
     assert_eq!(finish.retry_at_ms, NOON_MS + FIRST_RETRY_MS);
     let mut calls = 0;

@@ -36,8 +36,8 @@ impl WebPush {
     }
 
     pub(super) async fn deliver(&self, notification: &Notification<'_>) -> Result<(), Error> {
-        // The client chose this URL. Only listed hosts are allowed, because others may be in the
-        // cluster's own network.
+        // The client chose this URL. Only listed hosts are allowed, because any other host may be
+        // in the cluster's own network.
         let endpoint = endpoint(&self.hosts, &notification.target.token);
         let endpoint = endpoint.ok_or(Error::NotConfigured)?;
         let urgency = if notification.urgent {

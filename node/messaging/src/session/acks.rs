@@ -1,6 +1,6 @@
 //! A client's acks, read marks and receipt acks. They are proposed one at a time. An ack may
-//! overtake read marks, but never the reverse. Pending acks are merged into one. Receipt acks have
-//! their own delay.
+//! overtake a read mark, but a read mark never overtakes an ack. Pending acks are merged into one.
+//! Receipt acks have their own linger timer.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures::future::BoxFuture;
+use roost_base::ids::UserId;
 use roost_base::metrics;
-use roost_base::types::UserId;
 use roost_cluster::replica::Linger;
 use roost_cluster::replica::proposal::{encode, encode_lingering};
 use roost_cluster::router;
@@ -29,8 +29,8 @@ const PENDING_MAX: usize = 256;
 pub(super) struct Acks {
     context: Arc<SessionContext>,
     pending: VecDeque<PendingAck>,
-    /// The revision up to which the client has all receipts, and the linger of its ack. No user is
-    /// waiting for this ack.
+    /// The revision up to which the client has all receipts, and the linger timer for the
+    /// corresponding ack. No user is waiting for this ack.
     receipts: Option<(u64, Linger)>,
     /// Delays acks so that several merge into one command. The first ack after an idle period is
     /// proposed immediately, so that the sender of an occasional message sees it delivered
@@ -66,16 +66,16 @@ impl Acks {
     /// Records that the client has everything up to `cursor`, which the caller has verified was
     /// sent. `client_waits`: the client is receiving a backlog.
     pub(super) fn ack(&mut self, cursor: Cursor, client_waits: bool) {
-        // The merged ack is proposed before any read marks that arrived in between. They only
-        // require that it comes first.
-        let merged = self.pending.iter_mut().find_map(|mark| match mark {
+        // The merged ack is proposed before any read marks that arrived in between. This is safe,
+        // because a read mark only requires that its ack precedes it.
+        let existing_ack = self.pending.iter_mut().find_map(|mark| match mark {
             PendingAck::Ack {
                 cursor: last,
                 client_waits,
             } if last.incarnation == cursor.incarnation => Some((last, client_waits)),
             _ => None,
         });
-        match merged {
+        match existing_ack {
             Some((last, waits)) => {
                 last.seq = last.seq.max(cursor.seq);
                 *waits |= client_waits;

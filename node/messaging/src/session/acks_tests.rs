@@ -14,16 +14,21 @@ use crate::session::tests::context;
 /// Returns a shard that commits acks in steps of at most `step` entries, and every other command in
 /// one step.
 fn committing_shard(step: u64) -> Arc<MockPeers> {
-    let reached = AtomicU64::new(0);
+    let committed_seq = AtomicU64::new(0);
     Arc::new(MockPeers::new(move |_, request| {
         match proposed_command(request)? {
             command::Command::Ack(ack) => {
-                let requested = ack.cursor.unwrap();
-                let seq = requested.seq.min(reached.load(Ordering::Relaxed) + step);
-                reached.store(seq, Ordering::Relaxed);
+                let requested_cursor = ack.cursor.unwrap();
+                let seq = requested_cursor
+                    .seq
+                    .min(committed_seq.load(Ordering::Relaxed) + step);
+                committed_seq.store(seq, Ordering::Relaxed);
                 outcome_response(outcome::Outcome::Ack(AckOutcome {
-                    cursor: Some(Cursor { seq, ..requested }),
-                    more: seq < requested.seq,
+                    cursor: Some(Cursor {
+                        seq,
+                        ..requested_cursor
+                    }),
+                    more: seq < requested_cursor.seq,
                 }))
             }
             _ => outcome_response(outcome::Outcome::Done(Done { more: false })),
@@ -31,8 +36,8 @@ fn committing_shard(step: u64) -> Arc<MockPeers> {
     }))
 }
 
-fn acks(script: &Arc<MockPeers>) -> Acks {
-    Acks::new(context(router(script), "bob", 2, Config::default()))
+fn acks(peers: &Arc<MockPeers>) -> Acks {
+    Acks::new(context(router(peers), "bob", 2, Config::default()))
 }
 
 fn cursor(seq: u64) -> Cursor {
@@ -51,9 +56,9 @@ fn mark(seq: u64) -> ReadMark {
 }
 
 /// Returns the proposed commands in short form.
-fn proposed_commands(script: &MockPeers) -> Vec<String> {
-    let commands = script.proposed().into_iter();
-    let formatted = commands.map(|command| match command {
+fn proposed_commands(peers: &MockPeers) -> Vec<String> {
+    let commands = peers.proposed().into_iter();
+    let summaries = commands.map(|command| match command {
         command::Command::Ack(ack) => {
             assert_eq!((ack.user.as_str(), ack.device), ("bob", 2));
             format!("ack {}", ack.cursor.unwrap().seq)
@@ -62,7 +67,7 @@ fn proposed_commands(script: &MockPeers) -> Vec<String> {
         command::Command::ReceiptAck(ack) => format!("receipts {}", ack.revision),
         other => panic!("not a session command: {other:?}"),
     });
-    formatted.collect()
+    summaries.collect()
 }
 
 async fn next_acked_seq(acks: &mut Acks) -> u64 {
@@ -77,20 +82,20 @@ async fn next_acked_seq(acks: &mut Acks) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn merges_pending_acks() {
-    let script = committing_shard(100);
-    let mut acks = acks(&script);
+    let peers = committing_shard(100);
+    let mut acks = acks(&peers);
     for seq in [5, 7, 6] {
         acks.ack(cursor(seq), false);
     }
     assert_eq!(next_acked_seq(&mut acks).await, 7);
     assert!(acks.is_idle());
-    assert_eq!(proposed_commands(&script), ["ack 7"]);
+    assert_eq!(proposed_commands(&peers), ["ack 7"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn merges_frames_received_during_proposal_in_order() {
-    let script = committing_shard(100);
-    let mut acks = acks(&script);
+    let peers = committing_shard(100);
+    let mut acks = acks(&peers);
     acks.ack(cursor(1), false);
     assert!(acks.next().now_or_never().is_none(), "the ack is in flight");
     acks.ack(cursor(2), false);
@@ -108,24 +113,24 @@ async fn merges_frames_received_during_proposal_in_order() {
     assert!(matches!(acks.next().await, Some(Frame::Read(response)) if response.error.is_none()));
     assert!(acks.next().now_or_never().is_none());
     acks.ack(cursor(5), false);
-    assert_eq!(proposed_commands(&script), ["ack 1", "ack 4", "read 3"]);
+    assert_eq!(proposed_commands(&peers), ["ack 1", "ack 4", "read 3"]);
     assert_eq!(acks.next().await, None, "receipt acks have no response");
     assert_eq!(next_acked_seq(&mut acks).await, 5);
     assert!(acks.is_idle());
-    assert_eq!(proposed_commands(&script)[3..], ["receipts 9", "ack 5"]);
+    assert_eq!(proposed_commands(&peers)[3..], ["receipts 9", "ack 5"]);
 }
 
 /// The acks of a client that receives single messages are batched. No ack is delayed for longer
 /// than `Linger::DELAY`, and an ack that other commands depend on is not delayed at all.
 #[tokio::test(start_paused = true)]
 async fn acks_linger_unless_urgent() {
-    let script = committing_shard(1_000);
-    let mut acks = acks(&script);
+    let peers = committing_shard(1_000);
+    let mut acks = acks(&peers);
     acks.ack(cursor(1), false);
     assert_eq!(next_acked_seq(&mut acks).await, 1);
     acks.ack(cursor(2), false);
-    let early = tokio::time::timeout(Linger::DELAY / 2, acks.next()).await;
-    assert!(early.is_err(), "{early:?}");
+    let early_result = tokio::time::timeout(Linger::DELAY / 2, acks.next()).await;
+    assert!(early_result.is_err(), "{early_result:?}");
     acks.ack(cursor(3), false);
     let started = Instant::now();
     assert_eq!(next_acked_seq(&mut acks).await, 3);
@@ -163,11 +168,11 @@ async fn acks_linger_unless_urgent() {
 /// is.
 #[tokio::test(start_paused = true)]
 async fn due_receipt_acks_are_proposed_first() {
-    let script = committing_shard(100);
-    let mut acks = acks(&script);
+    let peers = committing_shard(100);
+    let mut acks = acks(&peers);
     acks.receipts(3);
-    let early = tokio::time::timeout(Linger::DELAY / 2, acks.next()).await;
-    assert!(early.is_err(), "{early:?}");
+    let early_result = tokio::time::timeout(Linger::DELAY / 2, acks.next()).await;
+    assert!(early_result.is_err(), "{early_result:?}");
     tokio::time::sleep(Linger::DELAY / 2).await;
     acks.ack(cursor(1), false);
     acks.ack(
@@ -185,15 +190,15 @@ async fn due_receipt_acks_are_proposed_first() {
         ),
         (1, 1)
     );
-    assert_eq!(proposed_commands(&script), ["receipts 3", "ack 1", "ack 1"]);
+    assert_eq!(proposed_commands(&peers), ["receipts 3", "ack 1", "ack 1"]);
 }
 
 /// The linger of receipt acks does not slow down a client that receives a backlog and receipts at
 /// the same time.
 #[tokio::test(start_paused = true)]
 async fn backlog_acks_do_not_wait_for_receipt_acks() {
-    let script = committing_shard(1_000);
-    let mut acks = acks(&script);
+    let peers = committing_shard(1_000);
+    let mut acks = acks(&peers);
     let started = Instant::now();
     for seq in 1..=20 {
         acks.receipts(seq);
@@ -207,8 +212,8 @@ async fn backlog_acks_do_not_wait_for_receipt_acks() {
 /// their messages as delivered until the device reconnects.
 #[tokio::test(start_paused = true)]
 async fn proposes_pending_acks_after_session_ends() {
-    let script = committing_shard(100);
-    let mut acks = acks(&script);
+    let peers = committing_shard(100);
+    let mut acks = acks(&peers);
     acks.ack(cursor(1), false);
     assert!(acks.next().now_or_never().is_none(), "the ack is in flight");
     acks.ack(cursor(2), false);
@@ -216,15 +221,15 @@ async fn proposes_pending_acks_after_session_ends() {
     drop(acks);
     tasks.close();
     tasks.wait().await;
-    assert_eq!(proposed_commands(&script), ["ack 1", "ack 2"]);
+    assert_eq!(proposed_commands(&peers), ["ack 1", "ack 2"]);
 }
 
 /// The queue stays bounded when a client alternates between acks, receipt acks and read marks while
 /// no response arrives.
 #[tokio::test(start_paused = true)]
 async fn queue_stays_bounded_with_alternating_frames() {
-    let script = committing_shard(10_000);
-    let mut acks = acks(&script);
+    let peers = committing_shard(10_000);
+    let mut acks = acks(&peers);
     for seq in 1..=10_000 {
         acks.ack(cursor(seq), false);
         acks.receipts(seq);
@@ -236,8 +241,8 @@ async fn queue_stays_bounded_with_alternating_frames() {
 
 #[tokio::test(start_paused = true)]
 async fn does_not_merge_acks_across_incarnations() {
-    let script = committing_shard(100);
-    let mut acks = acks(&script);
+    let peers = committing_shard(100);
+    let mut acks = acks(&peers);
     acks.ack(
         Cursor {
             incarnation: 2,
@@ -257,32 +262,26 @@ async fn does_not_merge_acks_across_incarnations() {
 
 #[tokio::test(start_paused = true)]
 async fn large_ack_commits_in_steps_with_one_response() {
-    let script = committing_shard(10);
-    let mut acks = acks(&script);
+    let peers = committing_shard(10);
+    let mut acks = acks(&peers);
     acks.ack(cursor(25), false);
     assert_eq!(next_acked_seq(&mut acks).await, 25);
-    assert_eq!(proposed_commands(&script), ["ack 25", "ack 25", "ack 25"]);
+    assert_eq!(proposed_commands(&peers), ["ack 25", "ack 25", "ack 25"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejects_excess_and_invalid_read_marks() {
-    let script = committing_shard(10);
-    let mut acks = acks(&script);
+    let peers = committing_shard(10);
+    let mut acks = acks(&peers);
     for seq in 1..=PENDING_MAX as u64 {
         assert_eq!(acks.read(mark(seq)), None);
     }
-    let rejected = acks.read(mark(999)).unwrap().error.unwrap();
-    assert_eq!(
-        (rejected.code(), rejected.retryable),
-        (Code::Overloaded, true)
-    );
-    let invalid = ReadMark {
+    let error = acks.read(mark(999)).unwrap().error.unwrap();
+    assert_eq!((error.code(), error.retryable), (Code::Overloaded, true));
+    let invalid_mark = ReadMark {
         from: "Alice".to_owned(),
         ..mark(1)
     };
-    let rejected = acks.read(invalid).unwrap().error.unwrap();
-    assert_eq!(
-        (rejected.code(), rejected.retryable),
-        (Code::Invalid, false)
-    );
+    let error = acks.read(invalid_mark).unwrap().error.unwrap();
+    assert_eq!((error.code(), error.retryable), (Code::Invalid, false));
 }

@@ -120,13 +120,13 @@ async fn run_sender(
     mut presence: watch::Receiver<Presence>,
     mut events: mpsc::Receiver<Box<EphemeralRequest>>,
 ) {
-    let (mut announced, mut next_at) = (Presence::default(), Instant::now());
+    let (mut last_announced, mut next_at) = (Presence::default(), Instant::now());
     loop {
         tokio::select! {
             Ok(current) = next_presence(&mut presence, next_at) => {
                 // Boxed, because every online session has this task but rarely announces anything.
-                match Box::pin(announce(&context, &announced, &current)).await {
-                    Ok(()) => announced = current,
+                match Box::pin(announce(&context, &last_announced, &current)).await {
+                    Ok(()) => last_announced = current,
                     // Retried for as long as the session lasts.
                     Err(_) if presence.has_changed().is_ok() => presence.mark_changed(),
                     Err(_) => {}
@@ -137,7 +137,7 @@ async fn run_sender(
             else => break,
         }
     }
-    if !announced.online {
+    if !last_announced.online {
         return;
     }
     sleep(OFFLINE_GRACE_PERIOD).await;
@@ -148,7 +148,7 @@ async fn run_sender(
 /// debt.
 async fn announce(
     context: &SessionContext,
-    announced: &Presence,
+    last_announced: &Presence,
     current: &Presence,
 ) -> Result<(), Error> {
     let (router, identity) = (&*context.router, &context.identity);
@@ -156,7 +156,7 @@ async fn announce(
         let Some(audience) = Audience::load(router, identity).await else {
             return FanOut::default();
         };
-        let is_new = current.online && !announced.online;
+        let is_new = current.online && !last_announced.online;
         let current = ephemeral_event::Event::Presence(current.clone());
         audience.broadcast(router, identity, &current, is_new).await
     };
@@ -164,7 +164,7 @@ async fn announce(
         .limiter
         .broadcast(&identity.user, send_events)
         .await?;
-    if announced.online && !current.online {
+    if last_announced.online && !current.online {
         record_last_seen(context).await;
     }
     Ok(())
@@ -176,7 +176,8 @@ async fn announce_offline(context: &SessionContext) {
     let audience = Audience::load(router, identity).await;
     if let Some(audience) = audience.filter(|audience| !audience.is_attached) {
         let offline = ephemeral_event::Event::Presence(Presence::default());
-        // This follows an announcement, so it is charged but never rejected.
+        // Going offline always follows an earlier announcement, so it is charged but never
+        // rejected.
         let fan_out = Some(audience.broadcast(router, identity, &offline, false).await);
         context
             .limiter

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
-use roost_base::admission;
-use roost_base::admission::MessageCost;
+use roost_base::admission_policy;
+use roost_base::admission_policy::MessageCost;
 use roost_cluster::router::client_errors;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
@@ -22,11 +22,11 @@ use super::sends::{self, Sends};
 use super::{FrameReadError, SessionContext};
 use crate::limiter::DeviceRate;
 
-/// Time for which a client may read too slowly to receive any push before its session is closed.
+/// Timeout after which a session is closed if its client reads too slowly to receive any push.
 const SLOW_CONSUMER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum length of an id or name that a response echoes. Valid ids and names are much shorter:
-/// see [`roost_base::types`].
+/// see [`roost_base::ids`].
 const ECHOED_BYTES_MAX: usize = 128;
 
 /// The reason why a session ended, as a metric label.
@@ -89,7 +89,7 @@ impl<'a> Session<'a> {
                     None
                 }
                 response = self.acks.next() => response,
-                received = next_push(&mut self.receive, self.outgoing) => match received {
+                receive_event = next_push(&mut self.receive, self.outgoing) => match receive_event {
                     ReceiveEvent::Frame(frame) => Some(frame),
                     ReceiveEvent::Ephemeral(event) => self.ephemeral.handle_incoming(event).map(Out::Ephemeral),
                     ReceiveEvent::Closed(error) => return self.close(error),
@@ -109,8 +109,8 @@ impl<'a> Session<'a> {
         self.finish().await
     }
 
-    /// Whether the client has read too slowly to receive any push for [`SLOW_CONSUMER_TIMEOUT`].
-    /// Such a client would not learn that its device was removed, and would keep sending.
+    /// Whether the client has read too slowly to receive any push for [`SLOW_CONSUMER_TIMEOUT`]. A
+    /// client in this state would not learn that its device was removed, and would keep sending.
     fn is_slow_consumer(&mut self) -> bool {
         if self.outgoing.has_capacity() {
             self.congested_since = None;
@@ -121,7 +121,7 @@ impl<'a> Session<'a> {
     }
 
     /// Responds to the outstanding requests of a client that has closed its sending side, for as
-    /// long as it reads.
+    /// long as the client keeps reading.
     async fn finish(&mut self) -> CloseReason {
         while !(self.outgoing.has_failed() || self.is_idle()) {
             let responses: Vec<Out> = tokio::select! {
@@ -145,14 +145,14 @@ impl<'a> Session<'a> {
             return Err(client_errors::permanent(Code::Invalid, reason));
         }
         self.receive.on_client_frame();
-        let cost = frame.frame.as_ref().and_then(admission::frame);
+        let cost = frame.frame.as_ref().and_then(admission_policy::frame);
         if let Some(Err(error)) = cost.map(|cost| self.charge(cost)) {
             return Ok(frame.frame.and_then(|frame| rejection_frame(frame, error)));
         }
         Ok(match frame.frame {
             Some(In::Send(send)) => self.sends.push(send).map(Out::Send),
             Some(In::Ack(ack)) => self.receive.on_ack(ack.cursor).map_or_else(
-                |rejected| Some(Out::Ack(rejected)),
+                |rejection| Some(Out::Ack(rejection)),
                 |(cursor, has_backlog)| {
                     self.acks.ack(cursor, has_backlog);
                     None
@@ -235,8 +235,8 @@ fn echoed_bytes(frame: &ClientFrame) -> usize {
     }
 }
 
-/// Returns the next push once the outgoing queue has capacity for it. The only push to a send-only
-/// session is its termination, which needs no capacity.
+/// Returns the next push once the outgoing queue has capacity for it. A send-only session is only
+/// ever notified of its own termination, which needs no capacity.
 async fn next_push(receive: &mut ReceiveState, outgoing: &Outgoing) -> ReceiveEvent {
     if receive.receives_pushes() {
         outgoing.wait_for_capacity().await;

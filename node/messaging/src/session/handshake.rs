@@ -23,14 +23,14 @@ use crate::accounts::{Accounts, Credential, Identity};
 /// and short enough that unauthenticated clients do not tie up file descriptors.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of `Attach.received_seqs` that are read.
+/// Maximum number of entries in `Attach.received_seqs` that the server examines.
 const RECEIVED_SEQS_MAX: usize = 32;
 
 /// An authenticated session that has not started running yet.
 pub(super) struct Login {
     pub(super) identity: Identity,
     pub(super) welcome: Welcome,
-    pub(super) purpose: SessionMode,
+    pub(super) mode: SessionMode,
     pub(super) has_other_devices: bool,
     /// Whether the user's lookup budget may be exhausted.
     pub(super) is_restricted: bool,
@@ -81,23 +81,30 @@ async fn handle_hello(
     };
     let (identity, authenticated) = accounts.log_in(connection, credential).await?;
     let epoch = authenticated.epoch.unwrap_or_default();
-    let committed = authenticated.cursor.unwrap_or_default();
+    let committed_cursor = authenticated.cursor.unwrap_or_default();
     let attach = hello.attach.as_ref();
     let shared = attach.and_then(|attach| last_shared_cursor(attach, &authenticated));
     let cursor = match attach.and_then(|attach| attach.cursor) {
-        Some(claimed) => {
-            let claimed = shared
-                .filter(|_| is_foreign(&authenticated, claimed.seq))
-                .unwrap_or(claimed);
+        Some(claimed_cursor) => {
+            let claimed_cursor = shared
+                .filter(|_| is_foreign(&authenticated, claimed_cursor.seq))
+                .unwrap_or(claimed_cursor);
             let timeout = settings.request_timeout;
-            commit_claimed_cursor(&accounts.router, &identity, committed, claimed, timeout).await?
+            commit_claimed_cursor(
+                &accounts.router,
+                &identity,
+                committed_cursor,
+                claimed_cursor,
+                timeout,
+            )
+            .await?
         }
-        None => committed,
+        None => committed_cursor,
     };
     // A session that attaches later would not notice if the budget were exhausted in the meantime.
     let is_restricted =
         authenticated.is_restricted || attach.is_some_and(|attach| attach.on_first_frame);
-    let purpose = SessionMode {
+    let mode = SessionMode {
         attach: hello
             .attach
             .map(|attach| receive_options(&attach, cursor, epoch, connection)),
@@ -126,7 +133,7 @@ async fn handle_hello(
     Ok(Login {
         identity,
         welcome,
-        purpose,
+        mode,
         has_other_devices: authenticated.has_other_devices,
         is_restricted,
     })
@@ -142,8 +149,8 @@ fn last_shared_cursor(attach: &Attach, authenticated: &Authenticated) -> Option<
     {
         return None;
     }
-    let received = attach.received_seqs.iter().take(RECEIVED_SEQS_MAX).copied();
-    let seqs = received.chain(attach.cursor.map(|cursor| cursor.seq));
+    let received_seqs = attach.received_seqs.iter().take(RECEIVED_SEQS_MAX).copied();
+    let seqs = received_seqs.chain(attach.cursor.map(|cursor| cursor.seq));
     let newest = seqs.clone().next()?;
     let shared =
         seqs.filter(|&seq| seq <= authenticated.newest_seq && !is_foreign(authenticated, seq));
@@ -157,23 +164,25 @@ fn is_foreign(authenticated: &Authenticated, seq: u64) -> bool {
     shard::is_foreign(&authenticated.lost, authenticated.newest_seq, seq)
 }
 
-/// Commits the cursor in a `Hello` before anything is pushed. It stands for an ack whose response
-/// the client may never have received.
+/// Commits the cursor in a `Hello` before anything is pushed. The cursor acts as an ack, because
+/// the client may never have received the response to its last one.
 async fn commit_claimed_cursor(
     router: &Router,
     identity: &Identity,
-    committed: Cursor,
-    claimed: Cursor,
+    committed_cursor: Cursor,
+    claimed_cursor: Cursor,
     timeout: Duration,
 ) -> Result<Cursor, Error> {
-    if claimed.incarnation == committed.incarnation && claimed.seq <= committed.seq {
-        return Ok(committed);
+    if claimed_cursor.incarnation == committed_cursor.incarnation
+        && claimed_cursor.seq <= committed_cursor.seq
+    {
+        return Ok(committed_cursor);
     }
     loop {
         let ack = storage::Ack {
             user: identity.user.to_string(),
             device: identity.device,
-            cursor: Some(claimed),
+            cursor: Some(claimed_cursor),
         };
         let outcome = router
             .propose(identity.shard, command::Command::Ack(ack), timeout)
@@ -183,7 +192,7 @@ async fn commit_claimed_cursor(
             Some(outcome::Outcome::Ack(ack)) if ack.more => {}
             // Do not use the response's cursor: it may have advanced past expired messages, which
             // must be reported to the client.
-            Some(outcome::Outcome::Ack(_)) => return Ok(claimed),
+            Some(outcome::Outcome::Ack(_)) => return Ok(claimed_cursor),
             Some(outcome::Outcome::Rejected(error)) => return Err(error),
             _ => {
                 return Err(client_errors::permanent(
@@ -216,7 +225,7 @@ fn receive_options(
             requested => requested.min(bytes_max),
         },
         epoch,
-        // Only another restore of the cluster can have issued a higher term than the current one.
+        // A term higher than the current one can only come from a different restore of the cluster.
         client: match attach.client {
             Some(client) if client.term > epoch.term => Epoch::default(),
             client => client.unwrap_or(epoch),
@@ -230,7 +239,7 @@ fn receive_options(
 mod tests {
     use std::sync::Arc;
 
-    use roost_base::types::UserId;
+    use roost_base::ids::UserId;
     use roost_cluster::testing::{MockPeers, SHARD, outcome_response, proposed_command, router};
     use roost_proto::storage::{AckOutcome, Done};
 
@@ -254,10 +263,10 @@ mod tests {
             newest_seq: own + 5,
             ..Authenticated::default()
         };
-        let shared = |cursor, received: &[u64]| {
+        let shared = |cursor, received_seqs: &[u64]| {
             let attach = Attach {
                 cursor,
-                received_seqs: received.to_vec(),
+                received_seqs: received_seqs.to_vec(),
                 ..Attach::default()
             };
             last_shared_cursor(&attach, &authenticated)
@@ -280,7 +289,7 @@ mod tests {
             incarnation: 1,
             seq,
         };
-        let script = Arc::new(MockPeers::new(move |_, request| {
+        let peers = Arc::new(MockPeers::new(move |_, request| {
             match proposed_command(request)? {
                 command::Command::Ack(_) => outcome_response(outcome::Outcome::Ack(AckOutcome {
                     cursor: Some(at(3)),
@@ -296,8 +305,7 @@ mod tests {
             has_password: false,
         };
         let timeout = Duration::from_secs(1);
-        let cursor =
-            commit_claimed_cursor(&router(&script), &identity, at(1), at(2), timeout).await;
+        let cursor = commit_claimed_cursor(&router(&peers), &identity, at(1), at(2), timeout).await;
         assert_eq!(cursor, Ok(at(2)));
     }
 }

@@ -30,8 +30,8 @@ use outgoing::Outgoing;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use rebalance::{LoadHistory, Rebalancer};
-use roost_base::admission::MessageCost;
-use roost_base::types::{CANARY_PREFIX, NodeId, UserId};
+use roost_base::admission_policy::MessageCost;
+use roost_base::ids::{CANARY_PREFIX, NodeId, UserId};
 use roost_base::{config, metrics};
 use roost_cluster::listener::Connection;
 use roost_cluster::router;
@@ -142,10 +142,10 @@ impl SessionContext {
 
     /// Proposes an encoded command to the shard of the session's own user.
     async fn propose(&self, command: Proposal) -> Result<Outcome, router::Error> {
-        let proposed = self
+        let proposal = self
             .router
             .propose_encoded(self.identity.shard, command, self.timeout());
-        proposed.await
+        proposal.await
     }
 }
 
@@ -177,7 +177,7 @@ pub enum FrameReadError {
     /// The connection was lost.
     Connection,
     /// The client sent an undecodable frame. The error is sent to the client, which would otherwise
-    /// reconnect and send the same frame again.
+    /// reconnect and resend the same frame.
     Frame(roost_proto::v1::Error),
 }
 
@@ -205,24 +205,24 @@ impl Sessions {
         self.limiter.rates.reconfigure(settings);
     }
 
-    /// Reports this node's session count to the other nodes, and redirects some clients to them if
-    /// it is too high. Never returns.
+    /// Reports this node's session count to the other nodes, and redirects some clients to those
+    /// nodes if the count is too high. Never returns.
     pub async fn run_rebalancer(self: Arc<Self>) {
         /// The rates in [`rebalance`] are per second.
         const TICK: Duration = Duration::from_secs(1);
-        let (mut recent, mut balance) = (LoadHistory::default(), Rebalancer::default());
+        let (mut history, mut rebalancer) = (LoadHistory::default(), Rebalancer::default());
         loop {
             tokio::time::sleep(TICK).await;
             let local_load = self.open.lock().load;
             self.router.context.health.set_sessions(local_load);
-            let others: Vec<u64> = self
+            let peer_loads: Vec<u64> = self
                 .router
                 .replicas
                 .peer_health
                 .sessions()
                 .into_values()
                 .collect();
-            for _ in 0..balance.tick(recent.record(local_load), &others) {
+            for _ in 0..rebalancer.tick(history.record(local_load), &peer_loads) {
                 self.redirect_signal.notify_one();
             }
         }
@@ -317,22 +317,22 @@ impl Sessions {
     {
         let is_browser = connection.is_browser;
         // Boxed, so that a running session does not retain the memory that the handshake needed.
-        let opening = Box::pin(handshake::open(
+        let handshake = Box::pin(handshake::open(
             &self.accounts,
             &self.settings,
             incoming,
             connection.clone(),
         ));
-        let mut session = match opening.await {
+        let mut session = match handshake.await {
             Ok(Some(mut login)) => {
                 let (sessions_max, user) = (self.settings.sessions_max, &login.identity.user);
                 let Some(slot) = Slot::try_acquire(&self.open, sessions_max, user) else {
                     return self.redirect(outgoing, RedirectReason::Full, is_browser);
                 };
-                // The canary must stay, because it tests this node.
+                // The canary is never rebalanced, because it tests this particular node.
                 can_rebalance.store(!user.as_str().starts_with(CANARY_PREFIX), Ordering::Relaxed);
                 let is_webhook = connection.address.is_none() && UserId::is_service(user.as_str());
-                if let Some(start) = login.purpose.attach.as_mut().filter(|_| !is_webhook) {
+                if let Some(start) = login.mode.attach.as_mut().filter(|_| !is_webhook) {
                     let share = WINDOW_BYTES_MAX.unbounded_shr(slot.rank as u32);
                     start.window_bytes = start.window_bytes.min(share.max(WINDOW_BYTES_MIN));
                 }
@@ -363,7 +363,7 @@ impl Sessions {
             is_restricted: AtomicBool::new(login.is_restricted),
             tasks: self.tasks.clone(),
         });
-        Session::new(context, login.purpose, outgoing)
+        Session::new(context, login.mode, outgoing)
     }
 
     fn redirect(
@@ -375,8 +375,8 @@ impl Sessions {
         /// Period over which the clients of a stopping node spread their reconnects.
         const JITTER_MS: u64 = 1_000;
         let placement = self.router.placement();
-        let others = placement.nodes().iter();
-        let others = others.filter(|(id, _)| **id != self.router.context.node_id);
+        let other_nodes = placement.nodes().iter();
+        let other_nodes = other_nodes.filter(|(id, _)| **id != self.router.context.node_id);
         let address = |node: &NodeRecord| {
             if is_browser {
                 node.web_url.clone()
@@ -384,16 +384,16 @@ impl Sessions {
                 node.client_address.clone()
             }
         };
-        let mut others: Vec<(&NodeId, String)> =
-            others.map(|(id, node)| (id, address(node))).collect();
+        let mut other_nodes: Vec<(&NodeId, String)> =
+            other_nodes.map(|(id, node)| (id, address(node))).collect();
         // Clients try the addresses in order. Without shuffling, one node would receive all of this
         // node's sessions.
-        others.shuffle(&mut rand::rng());
+        other_nodes.shuffle(&mut rand::rng());
         if redirect_reason == RedirectReason::Imbalanced {
             let sessions = self.router.replicas.peer_health.sessions();
-            others.sort_by_key(|(id, _)| sessions.get(id).copied().unwrap_or(u64::MAX));
+            other_nodes.sort_by_key(|(id, _)| sessions.get(id).copied().unwrap_or(u64::MAX));
         }
-        let servers = others.into_iter().map(|(_, address)| address);
+        let servers = other_nodes.into_iter().map(|(_, address)| address);
         outgoing.send(Out::Goodbye(Goodbye {
             error: Some(client_errors::retryable(
                 Code::Redirect,
@@ -403,7 +403,7 @@ impl Sessions {
             servers: servers.filter(|address| !address.is_empty()).collect(),
             after_ms: rand::random_range(0..JITTER_MS),
         }));
-        "go_elsewhere"
+        "redirect"
     }
 }
 

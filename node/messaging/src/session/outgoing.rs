@@ -78,7 +78,7 @@ impl Outgoing {
         }
     }
 
-    /// Enqueues a goodbye if it fits. A client that does not read does not get one.
+    /// Enqueues a goodbye frame if it fits. A client that is not reading does not receive it.
     pub(super) fn send_last(&self, frame: Frame) {
         self.try_enqueue(frame);
     }
@@ -105,11 +105,12 @@ impl Outgoing {
 
     fn try_enqueue(&self, frame: Frame) -> bool {
         let frame = ServerFrame { frame: Some(frame) };
-        let queued = self.frames.len() < self.capacity && self.frames.unbounded_send(frame).is_ok();
-        if queued {
+        let is_queued =
+            self.frames.len() < self.capacity && self.frames.unbounded_send(frame).is_ok();
+        if is_queued {
             metrics::OUTGOING_FRAMES.handle().increment(1.0);
         }
-        queued
+        is_queued
     }
 }
 

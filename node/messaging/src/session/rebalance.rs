@@ -1,5 +1,6 @@
 //! Rebalances sessions across nodes. Clients stay on the node that they connected to, so after a
-//! rolling update the node that restarted last has none, and another has twice its share.
+//! rolling update the node that restarted last has no sessions, while another node has twice its
+//! share.
 //!
 //! A node with more than its share redirects some clients every second, longest-connected first.
 //! They reconnect to the node with the fewest sessions, or to the one that a load balancer picks.
@@ -13,11 +14,11 @@ const SURPLUS_TOLERANCE: u64 = 50;
 /// never redirect more clients than necessary.
 const DECAY_SECONDS: u64 = 100;
 /// Number of redirects per surplus session before the node gives up. With three nodes, a load
-/// balancer sends a third of the clients back to this one, and other nodes that are redirecting add
-/// more.
+/// balancer sends a third of the redirected clients back to this node, along with clients that
+/// other nodes redirect.
 const REDIRECTS_PER_SURPLUS: u64 = 4;
 /// Number of seconds for which a surplus is ignored. If all clients disconnect and reconnect at the
-/// same time, other nodes may take their count in the gap while this one does not.
+/// same time, other nodes may sample their session counts during the gap while this node does not.
 const GRACE_SECONDS: u64 = 5;
 
 /// A node's progress in shedding its surplus.
@@ -36,9 +37,10 @@ pub(super) struct Rebalancer {
 pub(super) struct LoadHistory([u64; 4]);
 
 impl LoadHistory {
-    /// Records this second's session count, and returns the count to compare with other nodes: the
-    /// minimum over the last few seconds, because their counts are that stale. Otherwise, while
-    /// clients arrive at all nodes, each would appear to have the most.
+    /// Records this second's session count, and returns the count to compare with other nodes. That
+    /// is the minimum over the last few seconds, because the other nodes' counts are equally stale.
+    /// Otherwise, while clients arrive at all nodes, each node would appear to have the most
+    /// sessions.
     pub(super) fn record(&mut self, local_load: u64) -> u64 {
         self.0[0] = local_load;
         self.0.rotate_left(1);
@@ -47,10 +49,10 @@ impl LoadHistory {
 }
 
 impl Rebalancer {
-    /// Returns the number of clients to redirect in this second. `others` holds the session counts
-    /// of the other nodes that accept clients.
-    pub(super) fn tick(&mut self, local_load: u64, others: &[u64]) -> u64 {
-        let share = (local_load + others.iter().sum::<u64>()) / (others.len() as u64 + 1);
+    /// Returns the number of clients to redirect in this second. `peer_loads` holds the session
+    /// counts of the other nodes that accept clients.
+    pub(super) fn tick(&mut self, local_load: u64, peer_loads: &[u64]) -> u64 {
+        let share = (local_load + peer_loads.iter().sum::<u64>()) / (peer_loads.len() as u64 + 1);
         let surplus = local_load.saturating_sub(share);
         if surplus <= share / 16 + SURPLUS_TOLERANCE {
             *self = Self::default();
@@ -81,10 +83,10 @@ mod tests {
     fn no_redirects_while_all_nodes_fill_evenly() {
         let (mut history, mut rebalancer) = (LoadHistory::default(), Rebalancer::default());
         for second in 0..10_u64 {
-            let reported = 1_000 * second.saturating_sub(2);
+            let reported_load = 1_000 * second.saturating_sub(2);
             let local_load = history.record(1_000 * second);
             assert_eq!(
-                rebalancer.tick(local_load, &[reported; 2]),
+                rebalancer.tick(local_load, &[reported_load; 2]),
                 0,
                 "second {second}"
             );
@@ -96,64 +98,65 @@ mod tests {
     #[test]
     fn no_redirects_for_brief_dip_on_other_nodes() {
         let mut rebalancer = Rebalancer::default();
-        for reported in [333, 0, 0, 120, 333].repeat(3) {
-            assert_eq!(rebalancer.tick(333, &[reported; 2]), 0);
+        for reported_load in [333, 0, 0, 120, 333].repeat(3) {
+            assert_eq!(rebalancer.tick(333, &[reported_load; 2]), 0);
         }
     }
 
-    /// Simulates half an hour in which each node sees the others' counts with a two-second delay.
-    /// `choose` picks the new node of the n-th redirected client, given all session counts and its
-    /// current node. Returns the number of redirects.
+    /// Simulates half an hour in which each node sees the other nodes' counts with a two-second
+    /// delay. `choose` picks the new node of the n-th redirected client, given all session counts
+    /// and the client's current node. Returns the number of redirects.
     fn simulate(nodes: &mut [u64; 3], choose: impl Fn(u64, &[u64; 3], usize) -> usize) -> u64 {
         let mut rebalancers = [(); 3].map(|()| Rebalancer::default());
         let mut reports = [*nodes; 2];
-        let mut moved = 0;
+        let mut redirect_count = 0;
         for second in 0..1800 {
-            let reported = std::mem::replace(&mut reports[second % 2], *nodes);
+            let reported_load = std::mem::replace(&mut reports[second % 2], *nodes);
             for from in 0..3 {
-                let others = [reported[(from + 1) % 3], reported[(from + 2) % 3]];
-                for _ in 0..rebalancers[from].tick(nodes[from], &others) {
+                let peer_loads = [reported_load[(from + 1) % 3], reported_load[(from + 2) % 3]];
+                for _ in 0..rebalancers[from].tick(nodes[from], &peer_loads) {
                     nodes[from] -= 1;
-                    nodes[choose(moved, nodes, from)] += 1;
-                    moved += 1;
+                    nodes[choose(redirect_count, nodes, from)] += 1;
+                    redirect_count += 1;
                 }
             }
         }
-        moved
+        redirect_count
     }
 
     #[test]
     fn sessions_rebalance_after_rolling_update() {
-        let emptiest = |_, nodes: &[u64; 3], _| (0..3).min_by_key(|node| nodes[*node]).unwrap_or(0);
+        let least_loaded =
+            |_, nodes: &[u64; 3], _| (0..3).min_by_key(|node| nodes[*node]).unwrap_or(0);
         let load_balancer = |number: u64, _: &[u64; 3], _| number as usize % 3;
         let mut nodes = AFTER_ROLLING_UPDATE;
-        let moved = simulate(&mut nodes, emptiest);
+        let redirect_count = simulate(&mut nodes, least_loaded);
         assert!(
             nodes.iter().all(|node| (8_500..10_700).contains(node)),
             "{nodes:?}"
         );
-        assert!(moved < 9_000, "{moved}");
+        assert!(redirect_count < 9_000, "{redirect_count}");
         assert_eq!(
-            simulate(&mut nodes, emptiest),
+            simulate(&mut nodes, least_loaded),
             0,
             "the counts must not oscillate"
         );
         let mut nodes = AFTER_ROLLING_UPDATE;
-        let moved = simulate(&mut nodes, load_balancer);
+        let redirect_count = simulate(&mut nodes, load_balancer);
         assert!(
             nodes.iter().all(|node| (8_000..11_000).contains(node)),
             "{nodes:?}"
         );
-        assert!(moved < 30_000, "{moved}");
+        assert!(redirect_count < 30_000, "{redirect_count}");
     }
 
     /// A load balancer may keep sending each client back to the same node forever.
     #[test]
     fn gives_up_when_redirected_clients_return() {
         let mut nodes = AFTER_ROLLING_UPDATE;
-        let moved = simulate(&mut nodes, |_, _, from| from);
+        let redirect_count = simulate(&mut nodes, |_, _, from| from);
         assert_eq!(
-            (nodes, moved),
+            (nodes, redirect_count),
             (
                 AFTER_ROLLING_UPDATE,
                 REDIRECTS_PER_SURPLUS * (1_250 + 8_750)
@@ -163,10 +166,12 @@ mod tests {
 
     #[test]
     fn tolerates_small_imbalance() {
-        let redirects = |local_load, others: &[u64]| -> u64 {
+        let redirects = |local_load, peer_loads: &[u64]| -> u64 {
             let mut rebalancer = Rebalancer::default();
             let seconds = 0..=GRACE_SECONDS;
-            seconds.map(|_| rebalancer.tick(local_load, others)).sum()
+            seconds
+                .map(|_| rebalancer.tick(local_load, peer_loads))
+                .sum()
         };
         assert_eq!(redirects(75, &[0, 0]), 0);
         assert_eq!(redirects(5_000, &[]), 0, "there is no other node");

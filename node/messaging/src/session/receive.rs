@@ -30,12 +30,12 @@ const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// credits are granted again once they are forwarded, so they arrive as fast as the client reads.
 const WINDOW_NOTICES: u32 = 1024;
 
-/// Time after which a browser session that holds entries without acknowledging any is closed with
-/// `SLOW_CONSUMER`. A frozen tab responds to pings but consumes nothing, and push notifications go
-/// only to devices without a session.
+/// Time after which a browser session is closed with `SLOW_CONSUMER` if it has outstanding entries
+/// and acknowledges none of them. A frozen tab responds to pings but consumes nothing, and push
+/// notifications go only to devices without a session.
 const BROWSER_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The functions of a session other than sending.
+/// The features that a session uses in addition to sending.
 pub(super) struct SessionMode {
     /// Receive the device's queue.
     pub(super) attach: Option<ReceiveOptions>,
@@ -48,7 +48,7 @@ pub(super) struct ReceiveOptions {
     pub(super) cursor: Cursor,
     pub(super) window_entries: u32,
     pub(super) window_bytes: u64,
-    /// The epoch of this session; `client` is that of its client's first session.
+    /// The epoch of this session. `client` is the epoch of the client's first session.
     pub(super) epoch: Epoch,
     pub(super) client: Epoch,
     /// Attach only after the client has sent a frame. Until then, it may have disconnected and
@@ -74,7 +74,7 @@ pub(super) struct ReceiveState {
     /// after it.
     receipts_after: Option<u64>,
     /// Credits freed since the session attached that have not been granted to the leader yet.
-    ungranted: Credits,
+    pending_credits: Credits,
 }
 
 enum AttachState {
@@ -103,7 +103,7 @@ impl ReceiveState {
             watch: mode.watch,
             state: AttachState::Deferred,
             receipts_after: None,
-            ungranted: Credits::default(),
+            pending_credits: Credits::default(),
         };
         let is_deferred = |window: &Window| window.options.on_first_frame;
         if !receive.window.as_ref().is_some_and(is_deferred) {
@@ -134,44 +134,45 @@ impl ReceiveState {
     /// Validates a client's ack and frees the credits of the entries that it covers. A cursor
     /// beyond the last entry sent is rejected. The returned flag indicates a backlog: the credits
     /// just freed, or the entries still unacknowledged, amount to at least a quarter of the window.
-    /// Such a client may wait for the response before it acknowledges more, so the response must
-    /// not be delayed.
+    /// A client with a backlog may wait for the response before it acknowledges more, so the
+    /// response must not be delayed.
     pub(super) fn on_ack(&mut self, cursor: Option<Cursor>) -> Result<(Cursor, bool), AckResponse> {
         let reject = |message: &str| AckResponse {
             cursor,
             error: Some(client_errors::permanent(Code::BadCursor, message)),
         };
-        let Some(acked) = cursor else {
+        let Some(acked_cursor) = cursor else {
             return Err(reject("an Ack requires a cursor"));
         };
         let Some(window) = &mut self.window else {
             return Err(reject("this session does not receive a queue"));
         };
-        let beyond = acked.seq > window.sent_seq && !failpoints::on(Failpoint::CursorUnchecked);
-        if acked.incarnation != window.options.cursor.incarnation || beyond {
+        let is_beyond_sent =
+            acked_cursor.seq > window.sent_seq && !failpoints::on(Failpoint::CursorUnchecked);
+        if acked_cursor.incarnation != window.options.cursor.incarnation || is_beyond_sent {
             return Err(reject(
                 "the cursor belongs to another incarnation or is beyond the last entry sent in \
                  this session",
             ));
         }
-        let (entries, bytes) = window.free_up_to(acked.seq);
-        self.ungranted.entries += entries;
-        self.ungranted.bytes += bytes;
-        let has_backlog =
-            window.should_grant(&self.ungranted) || window.should_grant(&window.outstanding());
+        let (entries, bytes) = window.free_up_to(acked_cursor.seq);
+        self.pending_credits.entries += entries;
+        self.pending_credits.bytes += bytes;
+        let has_backlog = window.should_grant(&self.pending_credits)
+            || window.should_grant(&window.outstanding());
         self.grant();
-        Ok((acked, has_backlog))
+        Ok((acked_cursor, has_backlog))
     }
 
     /// Grants freed credits to the leader once enough have accumulated. While the session is
-    /// attaching, they are retained for later: the in-flight attach request carries fewer credits,
-    /// so a full window would otherwise never reopen.
+    /// attaching, the credits are retained for later: the in-flight attach request does not include
+    /// them, so a full window would otherwise never reopen.
     fn grant(&mut self) {
-        let (window, credits) = (self.window.as_ref(), &self.ungranted);
+        let (window, credits) = (self.window.as_ref(), &self.pending_credits);
         let should_grant = credits.notices >= WINDOW_NOTICES / 4
             || window.is_some_and(|window| window.should_grant(credits));
-        if should_grant && let AttachState::Attached(attached) = &self.state {
-            attached.grant(std::mem::take(&mut self.ungranted));
+        if should_grant && let AttachState::Attached(stream) = &self.state {
+            stream.grant(std::mem::take(&mut self.pending_credits));
         }
     }
 
@@ -179,8 +180,8 @@ impl ReceiveState {
     pub(super) async fn next(&mut self) -> ReceiveEvent {
         loop {
             match &mut self.state {
-                // A client that has sent nothing since `Hello` has disconnected. The leader does
-                // not know this session and could not close it.
+                // A client that has sent nothing since `Hello` is assumed to have disconnected. The
+                // leader is unaware of this session, so it cannot close it.
                 AttachState::Deferred => {
                     Box::pin(tokio::time::sleep(HELLO_TIMEOUT)).await;
                     let reason = "no frame was received after Hello";
@@ -190,16 +191,16 @@ impl ReceiveState {
                         0,
                     ));
                 }
-                AttachState::Attaching(attaching) => {
-                    let response = attaching.await;
-                    if let Some(received) = self.on_attached(response) {
-                        return received;
+                AttachState::Attaching(attach_future) => {
+                    let response = attach_future.await;
+                    if let Some(event) = self.on_attached(response) {
+                        return event;
                     }
                 }
-                AttachState::Attached(attached) => {
+                AttachState::Attached(stream) => {
                     let push = match self.window.as_ref().and_then(Window::ack_deadline) {
-                        Some(deadline) => Box::pin(timeout_at(deadline, attached.next())).await,
-                        None => Ok(attached.next().await),
+                        Some(deadline) => Box::pin(timeout_at(deadline, stream.next())).await,
+                        None => Ok(stream.next().await),
                     };
                     let Ok(push) = push else {
                         let reason = "the browser has not acknowledged any entry for 30 s";
@@ -209,8 +210,8 @@ impl ReceiveState {
                             0,
                         ));
                     };
-                    if let Some(received) = self.on_push(push) {
-                        return received;
+                    if let Some(event) = self.on_push(push) {
+                        return event;
                     }
                 }
             }
@@ -221,7 +222,7 @@ impl ReceiveState {
         &mut self,
         reply: Result<(PushStream, AttachResponse), router::Error>,
     ) -> Option<ReceiveEvent> {
-        let (attached, response) = match reply {
+        let (stream, response) = match reply {
             Ok(reply) => reply,
             Err(router::Error::Unavailable { .. }) => {
                 let reason = "this node cannot find a leader for the account's shard";
@@ -252,13 +253,14 @@ impl ReceiveState {
                 has_other_devices.store(response.has_other_devices, Ordering::Relaxed);
                 let is_restricted = &self.context.is_restricted;
                 is_restricted.store(response.is_restricted, Ordering::Relaxed);
-                self.state = AttachState::Attached(attached);
+                self.state = AttachState::Attached(stream);
                 self.grant();
                 // A renewed attachment resumes after the last revision. The client is notified of
                 // any receipts that it missed, so `Watching` is sent only once.
-                let first = self.receipts_after.is_none();
+                let is_first_attach = self.receipts_after.is_none();
                 self.receipts_after.get_or_insert(response.receipts_after);
-                (first && self.watch).then(|| ReceiveEvent::Frame(Frame::Watching(Watching {})))
+                (is_first_attach && self.watch)
+                    .then(|| ReceiveEvent::Frame(Frame::Watching(Watching {})))
             }
         }
     }
@@ -272,8 +274,8 @@ impl ReceiveState {
             }
             Some(push::Push::Receipts(receipts)) => {
                 let last = receipts.receipts.last();
-                let reached = last.map_or(receipts.missed_up_to, |receipt| receipt.revision);
-                self.receipts_after = self.receipts_after.max(Some(reached));
+                let last_revision = last.map_or(receipts.missed_up_to, |receipt| receipt.revision);
+                self.receipts_after = self.receipts_after.max(Some(last_revision));
                 self.free_notices(receipts.receipts.len().max(1));
                 Some(ReceiveEvent::Frame(Frame::Receipts(receipts)))
             }
@@ -297,14 +299,14 @@ impl ReceiveState {
 
     /// Frees the credits of receipts and notices that were forwarded to the client.
     fn free_notices(&mut self, notices: usize) {
-        self.ungranted.notices += u32::try_from(notices).unwrap_or(u32::MAX);
+        self.pending_credits.notices += u32::try_from(notices).unwrap_or(u32::MAX);
         self.grant();
     }
 
     /// Attaches after the last entry sent to the client, with the window's remaining credits.
     fn attach(&mut self, delay: Duration) {
         let (free_entries, free_bytes) = self.window.as_ref().map_or((0, 0), Window::free_capacity);
-        self.ungranted = Credits::default();
+        self.pending_credits = Credits::default();
         let identity = &self.context.identity;
         let request = AttachRequest {
             shard: identity.shard.0,
@@ -340,8 +342,8 @@ impl Window {
         }
     }
 
-    /// Returns the deadline for a browser's next ack. `None` if it holds no entries, and for other
-    /// clients.
+    /// Returns the deadline for a browser's next ack. `None` if no entries are outstanding or the
+    /// client is not a browser.
     fn ack_deadline(&self) -> Option<Instant> {
         let expects_ack = self.options.is_browser && !self.unacknowledged.is_empty();
         expects_ack.then(|| self.last_progress + BROWSER_ACK_TIMEOUT)
@@ -405,23 +407,23 @@ impl Window {
     }
 
     fn free_up_to(&mut self, seq: u64) -> (u32, u64) {
-        let (mut entries, mut freed) = (0, 0);
+        let (mut entries, mut freed_bytes) = (0, 0);
         while let Some((first, bytes)) = self.unacknowledged.front()
             && *first <= seq
         {
             entries += 1;
-            freed += bytes;
+            freed_bytes += bytes;
             self.unacknowledged.pop_front();
         }
-        self.bytes -= freed;
+        self.bytes -= freed_bytes;
         if entries > 0 {
             self.last_progress = Instant::now();
         }
         metrics::WINDOW_ENTRIES
             .handle()
             .decrement(f64::from(entries));
-        metrics::WINDOW_BYTES.handle().decrement(freed as f64);
-        (entries, freed)
+        metrics::WINDOW_BYTES.handle().decrement(freed_bytes as f64);
+        (entries, freed_bytes)
     }
 }
 

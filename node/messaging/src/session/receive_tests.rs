@@ -17,16 +17,16 @@ fn cursor(seq: u64) -> Cursor {
 }
 
 /// Returns a session with a window of three entries.
-fn receive(script: &Arc<MockPeers>) -> ReceiveState {
-    receive_with_deferral(script, false)
+fn receive(peers: &Arc<MockPeers>) -> ReceiveState {
+    receive_with_deferral(peers, false)
 }
 
-fn receive_with_deferral(script: &Arc<MockPeers>, on_first_frame: bool) -> ReceiveState {
-    receive_with_window(script, on_first_frame, 3, 100)
+fn receive_with_deferral(peers: &Arc<MockPeers>, on_first_frame: bool) -> ReceiveState {
+    receive_with_window(peers, on_first_frame, 3, 100)
 }
 
 fn receive_with_window(
-    script: &Arc<MockPeers>,
+    peers: &Arc<MockPeers>,
     on_first_frame: bool,
     window_entries: u32,
     window_bytes: u64,
@@ -49,7 +49,7 @@ fn receive_with_window(
         }),
         watch: false,
     };
-    ReceiveState::new(context(router(script), "bob", 1, Config::default()), mode)
+    ReceiveState::new(context(router(peers), "bob", 1, Config::default()), mode)
 }
 
 fn entries(seqs: std::ops::RangeInclusive<u64>) -> Push {
@@ -98,14 +98,14 @@ async fn settle(receive: &mut ReceiveState) {
     assert!(idle.is_err(), "nothing was pushed");
 }
 
-async fn attached(script: &Arc<MockPeers>) -> ReceiveState {
-    let mut receive = receive(script);
+async fn attached_session(peers: &Arc<MockPeers>) -> ReceiveState {
+    let mut receive = receive(peers);
     settle(&mut receive).await;
-    let (request, pushes) = script.last_attachment();
+    let (request, pushes) = peers.last_attachment();
     assert_eq!((request.window_entries, request.window_bytes), (3, 100));
     pushes.unbounded_send(entries(1..=3)).unwrap();
-    let received = receive.next().await;
-    assert!(matches!(received, ReceiveEvent::Frame(Frame::Entries(_))));
+    let event = receive.next().await;
+    assert!(matches!(event, ReceiveEvent::Frame(Frame::Entries(_))));
     receive
 }
 
@@ -115,9 +115,9 @@ fn attachable_shard() -> Arc<MockPeers> {
 
 #[tokio::test(start_paused = true)]
 async fn ack_frees_credits_only_for_sent_entries() {
-    let script = attachable_shard();
-    let mut receive = attached(&script).await;
-    for invalid in [
+    let peers = attachable_shard();
+    let mut receive = attached_session(&peers).await;
+    for invalid_cursor in [
         None,
         Some(cursor(4)),
         Some(Cursor {
@@ -125,11 +125,8 @@ async fn ack_frees_credits_only_for_sent_entries() {
             seq: 1,
         }),
     ] {
-        let rejected = receive.on_ack(invalid).unwrap_err().error.unwrap();
-        assert_eq!(
-            (rejected.code(), rejected.retryable),
-            (Code::BadCursor, false)
-        );
+        let error = receive.on_ack(invalid_cursor).unwrap_err().error.unwrap();
+        assert_eq!((error.code(), error.retryable), (Code::BadCursor, false));
     }
     assert_eq!(receive.on_ack(Some(cursor(2))), Ok((cursor(2), true)));
     assert_eq!(receive.on_ack(Some(cursor(3))), Ok((cursor(3), true)));
@@ -138,18 +135,18 @@ async fn ack_frees_credits_only_for_sent_entries() {
         Ok((cursor(1), false)),
         "again"
     );
-    assert_eq!(script.granted(), [credits(2, 20), credits(1, 10)]);
+    assert_eq!(peers.granted(), [credits(2, 20), credits(1, 10)]);
 }
 
 /// Regression: a client with a long backlog acknowledged its first few entries and then waited for
-/// the response. The ack lingered to merge with others, so the client received at most one window
-/// per 150 ms.
+/// the response. The ack lingered so that it could merge with later acks, so the client received at
+/// most one window per 150 ms.
 #[tokio::test(start_paused = true)]
 async fn small_ack_reports_backlog_while_many_entries_are_outstanding() {
-    let script = attachable_shard();
-    let mut receive = receive_with_window(&script, false, 100, 10_000);
+    let peers = attachable_shard();
+    let mut receive = receive_with_window(&peers, false, 100, 10_000);
     settle(&mut receive).await;
-    let (_, pushes) = script.last_attachment();
+    let (_, pushes) = peers.last_attachment();
     pushes.unbounded_send(entries(1..=27)).unwrap();
     receive.next().await;
     assert_eq!(receive.on_ack(Some(cursor(1))), Ok((cursor(1), true)));
@@ -159,26 +156,26 @@ async fn small_ack_reports_backlog_while_many_entries_are_outstanding() {
 
 #[tokio::test(start_paused = true)]
 async fn grants_credits_in_quarter_windows() {
-    let script = attachable_shard();
-    let mut receive = receive_with_window(&script, false, 12, 1000);
+    let peers = attachable_shard();
+    let mut receive = receive_with_window(&peers, false, 12, 1000);
     settle(&mut receive).await;
-    let (_, pushes) = script.last_attachment();
+    let (_, pushes) = peers.last_attachment();
     pushes.unbounded_send(entries(1..=9)).unwrap();
     receive.next().await;
     for seq in 1..=9 {
         receive.on_ack(Some(cursor(seq))).unwrap();
     }
-    assert_eq!(script.granted(), [credits(3, 30); 3]);
+    assert_eq!(peers.granted(), [credits(3, 30); 3]);
 
-    let mut receive = receive_with_window(&script, false, 100, 80);
+    let mut receive = receive_with_window(&peers, false, 100, 80);
     settle(&mut receive).await;
-    let (_, pushes) = script.last_attachment();
+    let (_, pushes) = peers.last_attachment();
     pushes.unbounded_send(entries(1..=3)).unwrap();
     receive.next().await;
     receive.on_ack(Some(cursor(1))).unwrap();
     receive.on_ack(Some(cursor(2))).unwrap();
     assert_eq!(
-        script.granted().last(),
+        peers.granted().last(),
         Some(&credits(2, 20)),
         "bytes count too"
     );
@@ -186,12 +183,12 @@ async fn grants_credits_in_quarter_windows() {
 
 #[tokio::test(start_paused = true)]
 async fn reattaches_after_last_sent_entry() {
-    let script = attachable_shard();
-    let mut receive = attached(&script).await;
+    let peers = attachable_shard();
+    let mut receive = attached_session(&peers).await;
     receive.on_ack(Some(cursor(1))).unwrap();
-    script.drop_attachments();
+    peers.drop_attachments();
     settle(&mut receive).await;
-    let (request, _) = script.last_attachment();
+    let (request, _) = peers.last_attachment();
     assert_eq!(request.cursor, Some(cursor(3)));
     assert_eq!((request.window_entries, request.window_bytes), (1, 80));
 }
@@ -200,22 +197,22 @@ async fn reattaches_after_last_sent_entry() {
 /// received anything again.
 #[tokio::test(start_paused = true)]
 async fn credits_freed_while_attaching_are_granted_afterwards() {
-    let script = attachable_shard();
-    let mut receive = attached(&script).await;
-    script.drop_attachments();
+    let peers = attachable_shard();
+    let mut receive = attached_session(&peers).await;
+    peers.drop_attachments();
     assert!(
         receive.next().now_or_never().is_none(),
         "the session is reattaching"
     );
     receive.on_ack(Some(cursor(3))).unwrap();
     assert!(
-        script.granted().is_empty(),
+        peers.granted().is_empty(),
         "there is no leader to grant credits to"
     );
     settle(&mut receive).await;
-    let (request, _) = script.last_attachment();
+    let (request, _) = peers.last_attachment();
     assert_eq!(request.window_entries, 0);
-    assert_eq!(script.granted(), [credits(3, 30)]);
+    assert_eq!(peers.granted(), [credits(3, 30)]);
 }
 
 /// Regression: clients got no responses from a partitioned node, although the other nodes had a
@@ -223,8 +220,8 @@ async fn credits_freed_while_attaching_are_granted_afterwards() {
 /// node.
 #[tokio::test(start_paused = true)]
 async fn redirects_client_when_no_leader_is_found() {
-    let script = Arc::new(MockPeers::new(|_, _| None));
-    let mut receive = receive(&script);
+    let peers = Arc::new(MockPeers::new(|_, _| None));
+    let mut receive = receive(&peers);
     match receive.next().await {
         ReceiveEvent::Closed(error) => {
             assert_eq!((error.code(), error.retryable), (Code::Redirect, true));
@@ -238,15 +235,15 @@ async fn redirects_client_when_no_leader_is_found() {
 /// old session then displaced the new one.
 #[tokio::test(start_paused = true)]
 async fn deferred_session_attaches_on_first_client_frame() {
-    let script = attachable_shard();
-    let mut receive = receive_with_deferral(&script, true);
+    let peers = attachable_shard();
+    let mut receive = receive_with_deferral(&peers, true);
     settle(&mut receive).await;
-    assert!(script.attachments().is_empty(), "no frame has arrived");
+    assert!(peers.attachments().is_empty(), "no frame has arrived");
     receive.on_client_frame();
     settle(&mut receive).await;
     receive.on_client_frame();
     settle(&mut receive).await;
-    let attachments = script.attachments();
+    let attachments = peers.attachments();
     assert_eq!(attachments.len(), 1, "once");
     let counters = (attachments[0].client, attachments[0].epoch);
     assert_eq!(
@@ -257,9 +254,9 @@ async fn deferred_session_attaches_on_first_client_frame() {
 
 #[tokio::test(start_paused = true)]
 async fn forwarded_receipts_free_credits_and_resume_after_reattach() {
-    let script = attachable_shard();
-    let mut receive = attached(&script).await;
-    let (first, pushes) = script.last_attachment();
+    let peers = attachable_shard();
+    let mut receive = attached_session(&peers).await;
+    let (first, pushes) = peers.last_attachment();
     assert_eq!(
         (first.window_notices, first.receipts_after),
         (WINDOW_NOTICES, None)
@@ -269,41 +266,41 @@ async fn forwarded_receipts_free_credits_and_resume_after_reattach() {
     pushes.unbounded_send(receipts(quarter..=quarter)).unwrap();
     receive.next().await;
     assert!(
-        script.granted().is_empty(),
+        peers.granted().is_empty(),
         "credits must be granted in batches"
     );
     receive.next().await;
-    let granted = Credits {
+    let expected_credits = Credits {
         notices: quarter,
         ..Credits::default()
     };
-    assert_eq!(script.granted(), [granted]);
+    assert_eq!(peers.granted(), [expected_credits]);
     drop(pushes);
-    script.drop_attachments();
+    peers.drop_attachments();
     settle(&mut receive).await;
-    let (renewed, _) = script.last_attachment();
-    assert_eq!(renewed.receipts_after, Some(quarter.into()));
+    let (second_request, _) = peers.last_attachment();
+    assert_eq!(second_request.receipts_after, Some(quarter.into()));
 }
 
 /// Regression: a removed device could send for as long as it stayed connected, because only
 /// receiving sessions were notified.
 #[tokio::test(start_paused = true)]
 async fn send_only_session_ends_when_device_is_removed() {
-    let script = attachable_shard();
+    let peers = attachable_shard();
     let mode = SessionMode {
         attach: None,
         watch: false,
     };
-    let context = context(router(&script), "bob", 1, Config::default());
+    let context = context(router(&peers), "bob", 1, Config::default());
     let mut receive = ReceiveState::new(context, mode);
     settle(&mut receive).await;
-    script.drop_attachments();
+    peers.drop_attachments();
     settle(&mut receive).await;
-    let (request, pushes) = script.last_attachment();
+    let (request, pushes) = peers.last_attachment();
     assert_eq!((request.cursor, request.receipts), (None, false));
-    let removed = client_errors::permanent(Code::Unauthenticated, "the device was removed");
+    let removal_error = client_errors::permanent(Code::Unauthenticated, "the device was removed");
     let ended = push::Push::Ended(Ended {
-        error: Some(removed.clone()),
+        error: Some(removal_error.clone()),
         ..Ended::default()
     });
     let push = Push {
@@ -312,7 +309,7 @@ async fn send_only_session_ends_when_device_is_removed() {
     };
     pushes.unbounded_send(push).unwrap();
     match receive.next().await {
-        ReceiveEvent::Closed(error) => assert_eq!(error, removed),
+        ReceiveEvent::Closed(error) => assert_eq!(error, removal_error),
         ReceiveEvent::Frame(frame) => panic!("unexpected {frame:?}"),
         ReceiveEvent::Ephemeral(event) => panic!("unexpected {event:?}"),
     }
@@ -321,8 +318,8 @@ async fn send_only_session_ends_when_device_is_removed() {
 /// A frozen tab loses its session, while a slow browser and other clients keep theirs.
 #[tokio::test(start_paused = true)]
 async fn browser_session_closes_without_acks() {
-    let script = attachable_shard();
-    let mut receive = attached(&script).await;
+    let peers = attachable_shard();
+    let mut receive = attached_session(&peers).await;
     let wait_for_close = async |receive: &mut ReceiveState, seconds| match tokio::time::timeout(
         Duration::from_secs(seconds),
         receive.next(),
@@ -349,7 +346,7 @@ async fn browser_session_closes_without_acks() {
         "no entries are outstanding"
     );
 
-    let (_, pushes) = script.last_attachment();
+    let (_, pushes) = peers.last_attachment();
     pushes.unbounded_send(entries(4..=4)).unwrap();
     assert!(matches!(receive.next().await, ReceiveEvent::Frame(_)));
     assert_eq!(wait_for_close(&mut receive, 29).await, None);

@@ -16,8 +16,8 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use prost::Message as _;
+use roost_base::ids::{ShardId, UserId, validate_message_id};
 use roost_base::metrics;
-use roost_base::types::{ShardId, UserId, validate_message_id};
 use roost_cluster::blobs::BlobId;
 use roost_cluster::router::client_errors;
 use roost_proto::storage::{self, SendItem, outcome};
@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::SessionContext;
 
-const BATCH_ITEMS: usize = 128;
+const ITEMS_PER_BATCH: usize = 128;
 /// Maximum size of one batch, unless a single message is larger.
 const BATCH_BYTES: usize = 512 * 1024;
 /// Interval between checks for unresponsive shards.
@@ -41,7 +41,7 @@ pub(super) struct Sends {
     conversations: BTreeMap<UserId, Conversation>,
     batches: FuturesUnordered<BoxFuture<'static, BatchResult>>,
     in_flight: usize,
-    /// `in_flight` for each shard that has any.
+    /// Number of in-flight messages per shard. Shards without any are omitted.
     shards: BTreeMap<ShardId, usize>,
     /// Timer for the check for unresponsive shards. It is created the first time that more than
     /// half of `in_flight_max` is in flight, which most sessions never reach.
@@ -181,20 +181,20 @@ impl Sends {
         responses
     }
 
-    /// Abandons messages to unresponsive shards beyond those shards' combined share. Entire
-    /// conversations are abandoned, so that the others are unaffected.
+    /// Abandons messages to unresponsive shards that exceed those shards' combined share.
+    /// Conversations are abandoned as a whole, so that the remaining conversations are unaffected.
     fn shed_unresponsive(&mut self) {
-        let mut held = 0;
-        for conversation in self.unresponsive() {
-            held += conversation.in_flight;
-            if held > self.shard_share() {
+        let mut in_flight = 0;
+        for conversation in self.unresponsive_conversations() {
+            in_flight += conversation.in_flight;
+            if in_flight > self.shard_share() {
                 conversation.cancel.cancel();
             }
         }
     }
 
     /// Returns the conversations whose shards are unresponsive.
-    fn unresponsive(&self) -> impl Iterator<Item = &Conversation> {
+    fn unresponsive_conversations(&self) -> impl Iterator<Item = &Conversation> {
         let conversations = self.conversations.values();
         conversations.filter(|conversation| self.context.router.is_unresponsive(conversation.shard))
     }
@@ -220,11 +220,11 @@ impl Sends {
             return;
         };
         let items_max = if UserId::is_group(to.as_str()) {
-            let queued = conversation.queued.iter().take(BATCH_ITEMS);
+            let queued = conversation.queued.iter().take(ITEMS_PER_BATCH);
             let bodies = queued.map(|queued| queued.item.body.len());
             self.context.limiter.rates.group_batch_max(bodies)
         } else {
-            BATCH_ITEMS
+            ITEMS_PER_BATCH
         };
         let (mut items, mut sent, mut bytes) = (Vec::new(), Vec::new(), 0);
         while let Some(next) = conversation.queued.front() {
@@ -316,7 +316,7 @@ impl Sends {
         self.in_flight >= max
             && self.context.router.is_unresponsive(shard)
             && self
-                .unresponsive()
+                .unresponsive_conversations()
                 .map(|conversation| conversation.in_flight)
                 .sum::<usize>()
                 >= max

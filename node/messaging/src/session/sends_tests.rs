@@ -51,8 +51,8 @@ fn accepting_unless(
     }))
 }
 
-fn sends(script: &Arc<MockPeers>) -> Sends {
-    sends_with_router(router(script))
+fn sends(peers: &Arc<MockPeers>) -> Sends {
+    sends_with_router(router(peers))
 }
 
 fn sends_with_router(router: Arc<Router>) -> Sends {
@@ -88,8 +88,8 @@ fn send(to: &str, position: u64) -> Send {
 }
 
 /// Returns the recipient and message ids of each batch proposed so far.
-fn batches(script: &MockPeers) -> Vec<(String, Vec<String>)> {
-    let commands = script.proposed().into_iter();
+fn batches(peers: &MockPeers) -> Vec<(String, Vec<String>)> {
+    let commands = peers.proposed().into_iter();
     let batches = commands.map(|command| match command {
         command::Command::Send(send) => {
             assert_eq!((send.from.as_str(), send.device), ("user.alice", 3));
@@ -116,8 +116,8 @@ async fn drain_responses(sends: &mut Sends) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn one_batch_in_flight_per_conversation() {
-    let script = accepting_cluster();
-    let mut sends = sends(&script);
+    let peers = accepting_cluster();
+    let mut sends = sends(&peers);
     for (to, position) in [("bob", 1), ("bob", 2), ("carol", 1), ("bob", 3)] {
         assert_eq!(sends.push(send(to, position)), None);
     }
@@ -128,7 +128,7 @@ async fn one_batch_in_flight_per_conversation() {
             ids.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>(),
         )
     };
-    let mut batches = batches(&script);
+    let mut batches = batches(&peers);
     assert_eq!(batches.pop(), Some(batch("bob", &["bob2", "bob3"])));
     batches.sort();
     assert_eq!(
@@ -147,15 +147,15 @@ async fn one_batch_in_flight_per_conversation() {
 /// sending.
 #[tokio::test(start_paused = true)]
 async fn requests_copies_while_user_has_other_devices() {
-    let script = accepting_cluster();
-    let mut sends = sends(&script);
+    let peers = accepting_cluster();
+    let mut sends = sends(&peers);
     for (position, has_other_devices) in [(1, false), (2, true)] {
         let flag = &sends.context.has_other_devices;
         flag.store(has_other_devices, Ordering::Relaxed);
         assert_eq!(sends.push(send("bob", position)), None);
         drain_responses(&mut sends).await;
     }
-    let copies = script.proposed().into_iter().map(|command| match command {
+    let copies = peers.proposed().into_iter().map(|command| match command {
         command::Command::Send(send) => send.copies,
         other => panic!("not a send: {other:?}"),
     });
@@ -164,8 +164,8 @@ async fn requests_copies_while_user_has_other_devices() {
 
 #[tokio::test(start_paused = true)]
 async fn rejects_sends_over_in_flight_limit_until_one_completes() {
-    let script = accepting_cluster();
-    let mut sends = sends(&script);
+    let peers = accepting_cluster();
+    let mut sends = sends(&peers);
     for position in 1..=5 {
         assert_eq!(sends.push(send("bob", position)), None);
     }
@@ -181,8 +181,8 @@ async fn rejects_sends_over_in_flight_limit_until_one_completes() {
 /// recipients.
 #[tokio::test(start_paused = true)]
 async fn one_recipient_cannot_exhaust_in_flight_limit() {
-    let script = accepting_cluster();
-    let mut sends = sends(&script);
+    let peers = accepting_cluster();
+    let mut sends = sends(&peers);
     let settings = settings(&mut sends);
     settings.conversation_in_flight_max = 3;
     for position in 1..=3 {
@@ -220,12 +220,12 @@ fn users_of(shard: u32) -> impl Iterator<Item = String> {
     names.filter(move |name| ShardId::of_str(name, SHARDS) == ShardId(shard))
 }
 
-/// Returns a session that fits full pipelines for four recipients, in a cluster whose first shards
-/// are unresponsive.
+/// Returns a session with capacity for four recipients' full pipelines, in a cluster whose first
+/// `unresponsive_shards` shards do not respond.
 fn sends_with_unresponsive_shards(unresponsive_shards: u32) -> Sends {
-    let script =
+    let peers =
         accepting_unless(move |to| ShardId::of_str(to, SHARDS) < ShardId(unresponsive_shards));
-    let mut sends = sends_with_router(router_with_shards(SHARDS, &script));
+    let mut sends = sends_with_router(router_with_shards(SHARDS, &peers));
     let settings = settings(&mut sends);
     settings.in_flight_max = 4 * PIPELINE;
     settings.conversation_in_flight_max = PIPELINE;
@@ -246,10 +246,10 @@ fn flood(sends: &mut Sends, recipients: &[String]) {
 /// Returns the latency of one message. Messages to other recipients may be rejected in the
 /// meantime.
 async fn send_latency(sends: &mut Sends, to: &str, position: u64) -> Duration {
-    let sent = Instant::now();
+    let started = Instant::now();
     assert_eq!(sends.push(send(to, position)), None, "at {position}");
     while !sends.next().await.iter().any(|response| response.to == to) {}
-    sent.elapsed()
+    started.elapsed()
 }
 
 /// A single unresponsive shard never delays messages to other shards, however many of its users are
@@ -257,11 +257,11 @@ async fn send_latency(sends: &mut Sends, to: &str, position: u64) -> Duration {
 #[tokio::test(start_paused = true)]
 async fn unresponsive_shard_does_not_block_others() {
     let mut sends = sends_with_unresponsive_shards(1);
-    let unresponsive: Vec<String> = users_of(0).take(10).collect();
+    let unreachable_users: Vec<String> = users_of(0).take(10).collect();
     let bob = users_of(1).next().unwrap();
     let started = Instant::now();
     for position in 1..=300 {
-        flood(&mut sends, &unresponsive);
+        flood(&mut sends, &unreachable_users);
         let elapsed = send_latency(&mut sends, &bob, position).await;
         assert!(
             elapsed < Duration::from_millis(10),
@@ -276,18 +276,18 @@ async fn unresponsive_shard_does_not_block_others() {
 }
 
 /// Two shards that stop responding at the same time may use all of the capacity until the node
-/// detects it.
+/// detects that they are unresponsive.
 #[tokio::test(start_paused = true)]
 async fn two_unresponsive_shards_block_others_for_about_one_second() {
     let mut sends = sends_with_unresponsive_shards(2);
-    let unresponsive: Vec<String> = (0..2).flat_map(|shard| users_of(shard).take(4)).collect();
+    let unreachable_users: Vec<String> = (0..2).flat_map(|shard| users_of(shard).take(4)).collect();
     let bob = users_of(2).next().unwrap();
 
     let started = Instant::now();
-    flood(&mut sends, &unresponsive);
+    flood(&mut sends, &unreachable_users);
     assert_eq!(rejection_code(sends.push(send(&bob, 1))), Code::Overloaded);
-    let abandoned = sends.next().await.into_iter();
-    let codes: Vec<Code> = abandoned
+    let responses = sends.next().await.into_iter();
+    let codes: Vec<Code> = responses
         .map(|response| rejection_code(Some(response)))
         .collect();
     let elapsed = started.elapsed();
@@ -295,7 +295,7 @@ async fn two_unresponsive_shards_block_others_for_about_one_second() {
     assert_eq!(codes, [Code::Unavailable; PIPELINE as usize]);
 
     for position in 1..=300 {
-        flood(&mut sends, &unresponsive);
+        flood(&mut sends, &unreachable_users);
         let elapsed = send_latency(&mut sends, &bob, position).await;
         assert!(
             elapsed < Duration::from_millis(10),
@@ -307,22 +307,22 @@ async fn two_unresponsive_shards_block_others_for_about_one_second() {
 
 #[tokio::test(start_paused = true)]
 async fn batch_size_is_limited() {
-    let script = accepting_cluster();
-    let mut sends = sends(&script);
+    let peers = accepting_cluster();
+    let mut sends = sends(&peers);
     let settings = settings(&mut sends);
     settings.in_flight_max = 1_000;
-    for position in 1..=BATCH_ITEMS as u64 + 11 {
+    for position in 1..=ITEMS_PER_BATCH as u64 + 11 {
         assert_eq!(sends.push(send("bob", position)), None);
     }
     drain_responses(&mut sends).await;
-    let sizes: Vec<usize> = batches(&script).iter().map(|(_, ids)| ids.len()).collect();
-    assert_eq!(sizes, [1, BATCH_ITEMS, 10]);
+    let sizes: Vec<usize> = batches(&peers).iter().map(|(_, ids)| ids.len()).collect();
+    assert_eq!(sizes, [1, ITEMS_PER_BATCH, 10]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejects_invalid_id_producer_position_or_recipient_immediately() {
-    let script = accepting_cluster();
-    let mut sends = sends(&script);
+    let peers = accepting_cluster();
+    let mut sends = sends(&peers);
     let mutations: [fn(&mut Send); 4] = [
         |send| send.id.clear(),
         |send| send.producer_id = 0,
@@ -341,8 +341,8 @@ async fn rejects_invalid_id_producer_position_or_recipient_immediately() {
 /// A rejection that consumes a position goes through apply, without the body.
 #[tokio::test(start_paused = true)]
 async fn out_of_range_messages_are_rejected_at_their_position() {
-    let script = accepting_cluster();
-    let mut sends = sends(&script);
+    let peers = accepting_cluster();
+    let mut sends = sends(&peers);
     let mut too_large = send("bob", 1);
     too_large.body = bytes::Bytes::from(vec![0; 11]);
     let mut ttl_too_long = send("bob", 2);
@@ -354,14 +354,14 @@ async fn out_of_range_messages_are_rejected_at_their_position() {
     }
     drain_responses(&mut sends).await;
     let mut items = Vec::new();
-    for command in script.proposed() {
+    for command in peers.proposed() {
         if let command::Command::Send(send) = command {
             items.extend(send.items);
         }
     }
-    let rejected: Vec<Code> = items.iter().map(SendItem::rejection).collect();
+    let rejections: Vec<Code> = items.iter().map(SendItem::rejection).collect();
     assert_eq!(
-        rejected,
+        rejections,
         [
             Code::TooLarge,
             Code::Invalid,
@@ -375,10 +375,10 @@ async fn out_of_range_messages_are_rejected_at_their_position() {
 
 #[tokio::test(start_paused = true)]
 async fn all_sends_fail_retryably_without_leader() {
-    let script = Arc::new(MockPeers::new(|_, _| {
+    let peers = Arc::new(MockPeers::new(|_, _| {
         failure_response(roost_cluster::replica::Error::NotLeader { leader: None })
     }));
-    let mut sends = sends(&script);
+    let mut sends = sends(&peers);
     for position in 1..=3 {
         assert_eq!(sends.push(send("bob", position)), None);
     }
@@ -403,7 +403,7 @@ async fn all_sends_fail_retryably_without_leader() {
 
 /// Returns a cluster in which no recipient has an account and the second lookup exhausts the
 /// budget.
-fn without_accounts() -> Arc<MockPeers> {
+fn cluster_without_accounts() -> Arc<MockPeers> {
     let lookups = AtomicUsize::new(0);
     Arc::new(MockPeers::new(move |_, request| {
         let is_exhausted = || lookups.load(Ordering::Relaxed) >= 2;
@@ -439,8 +439,8 @@ fn without_accounts() -> Arc<MockPeers> {
 
 #[tokio::test(start_paused = true)]
 async fn sending_to_missing_accounts_restricts_sender() {
-    let script = without_accounts();
-    let mut sends = sends(&script);
+    let peers = cluster_without_accounts();
+    let mut sends = sends(&peers);
     let mut delays = Vec::new();
     for to in ["bob", "carol", "dave"] {
         assert_eq!(sends.push(send(to, 1)), None);
@@ -451,26 +451,26 @@ async fn sending_to_missing_accounts_restricts_sender() {
 
     // Regression: replies to a user who had deleted their account kept a bot from replying to
     // others.
-    let before = script.proposed().len();
-    let mut bot = Sends::new(context(router(&script), "bot", 1, Config::default()));
+    let command_count = peers.proposed().len();
+    let mut bot = Sends::new(context(router(&peers), "bot", 1, Config::default()));
     assert_eq!(bot.push(send("bob", 1)), None);
     drain_responses(&mut bot).await;
     assert_eq!(
-        script.proposed().len(),
-        before + 1,
+        peers.proposed().len(),
+        command_count + 1,
         "only the message is proposed"
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn disconnected_client_is_still_charged() {
-    let script = without_accounts();
-    let mut sends = sends(&script);
+    let peers = cluster_without_accounts();
+    let mut sends = sends(&peers);
     assert_eq!(sends.push(send("bob", 1)), None);
     assert!(futures::poll!(std::pin::pin!(sends.next())).is_pending());
     drop(sends);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let last = script.proposed().pop();
+    let last = peers.proposed().pop();
     assert!(
         matches!(last, Some(command::Command::LookUp(_))),
         "{last:?}"

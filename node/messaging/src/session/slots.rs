@@ -5,11 +5,12 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use roost_base::limits::FairShare;
+use roost_base::ids::{UserId, user_hash};
 use roost_base::metrics;
-use roost_base::types::{UserId, user_hash};
+use roost_base::rate_limits::FairShare;
 
-/// Maximum number of sessions per regular user. Each can hold megabytes for a stalled client.
+/// Maximum number of sessions per regular user. Each session can buffer megabytes for a stalled
+/// client.
 const PER_USER_MAX: u64 = 64;
 
 /// Maximum number of sessions per service account, which uses one for each HTTP API request.
@@ -45,7 +46,7 @@ impl Slot {
         sessions_max: usize,
         user: &UserId,
     ) -> Option<Self> {
-        let held_max = if UserId::is_service(user.as_str()) {
+        let user_sessions_max = if UserId::is_service(user.as_str()) {
             PER_SERVICE_MAX
         } else {
             PER_USER_MAX
@@ -56,19 +57,22 @@ impl Slot {
             max: sessions_max as u64,
             used: sessions.count,
         };
-        let held = sessions.per_user.get(&user).copied().unwrap_or_default();
-        if held >= held_max || !slots.has_capacity(1) || !slots.allows(held, 1) {
+        let user_sessions = sessions.per_user.get(&user).copied().unwrap_or_default();
+        if user_sessions >= user_sessions_max
+            || !slots.has_capacity(1)
+            || !slots.allows(user_sessions, 1)
+        {
             return None;
         }
         sessions.count += 1;
-        sessions.load += u64::from(held < LOAD_PER_USER_MAX);
-        sessions.per_user.insert(user, held + 1);
+        sessions.load += u64::from(user_sessions < LOAD_PER_USER_MAX);
+        sessions.per_user.insert(user, user_sessions + 1);
         metrics::SESSIONS.handle().increment(1.0);
         let open = Arc::clone(open);
         Some(Self {
             open,
             user,
-            rank: held,
+            rank: user_sessions,
         })
     }
 }
@@ -77,11 +81,11 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let sessions = &mut *self.open.lock();
         sessions.count -= 1;
-        if let Entry::Occupied(mut held) = sessions.per_user.entry(self.user) {
-            *held.get_mut() -= 1;
-            sessions.load -= u64::from(*held.get() < LOAD_PER_USER_MAX);
-            if *held.get() == 0 {
-                held.remove();
+        if let Entry::Occupied(mut user_sessions) = sessions.per_user.entry(self.user) {
+            *user_sessions.get_mut() -= 1;
+            sessions.load -= u64::from(*user_sessions.get() < LOAD_PER_USER_MAX);
+            if *user_sessions.get() == 0 {
+                user_sessions.remove();
             }
         }
         metrics::SESSIONS.handle().decrement(1.0);

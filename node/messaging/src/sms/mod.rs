@@ -21,7 +21,7 @@ use crate::jobs::{AttemptOutcome, JobHandler};
 /// attempts.
 const RETRY_DELAY_MS: u64 = 5_000;
 
-/// Sends the SMS of the shards that this node leads.
+/// Sends SMS messages for the shards that this node leads.
 pub struct SmsHandler {
     router: Arc<Router>,
     provider: Option<Provider>,
@@ -32,7 +32,8 @@ impl SmsHandler {
     /// node.
     #[must_use]
     pub fn new(router: Arc<Router>, provider: Option<Provider>) -> Self {
-        // Prometheus sees no increase in a counter that first appears as 1.
+        // Initialize the counters, because Prometheus does not detect an increase in a counter
+        // whose first sample is 1.
         for result in ["sent", "retried", "given_up"] {
             metrics::SMS_ATTEMPTS.of(result).increment(0);
         }
@@ -73,9 +74,9 @@ impl JobHandler for SmsHandler {
         let Some(job::Job::SendPin(pin)) = &job.job.job else {
             return AttemptOutcome::Finished;
         };
-        let sent = self.send(job, pin).await;
+        let send_result = self.send(job, pin).await;
         let now_ms = self.now_ms(job);
-        let Err(error) = sent else {
+        let Err(error) = send_result else {
             let delay_ms = now_ms.saturating_sub(pin.requested_ms);
             metrics::SMS_DELAY.handle().record(delay_ms as f64 / 1000.0);
             metrics::SMS_ATTEMPTS.of("sent").increment(1);

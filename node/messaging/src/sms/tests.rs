@@ -160,12 +160,12 @@ fn job(age_ms: u64, failures: u32) -> ExternalJob {
 
 /// Runs a worker on one job. Returns the job's retry time, or 0 if it is finished.
 async fn run_job(provider: Option<Provider>, job: ExternalJob) -> u64 {
-    let script = Arc::new(MockPeers::new(|_, _| {
+    let peers = Arc::new(MockPeers::new(|_, _| {
         outcome_response(roost_proto::storage::outcome::Outcome::Done(
             roost_proto::storage::Done::default(),
         ))
     }));
-    let router = router(&script);
+    let router = router(&peers);
     let worker = Worker::new(
         Arc::clone(&router),
         super::SmsHandler::new(router, provider),
@@ -174,7 +174,7 @@ async fn run_job(provider: Option<Provider>, job: ExternalJob) -> u64 {
     sender.send(job.clone()).await.unwrap();
     drop(sender);
     worker.run(jobs).await;
-    match &script.proposed()[..] {
+    match &peers.proposed()[..] {
         [command::Command::FinishJob(finish)] => {
             assert_eq!(finish.job, Some(job.id));
             finish.retry_at_ms

@@ -14,14 +14,14 @@ use super::payload::{self, Batch};
 
 /// Maximum number of concurrent calls per webhook.
 const CALLS_MAX: usize = 16;
-/// Maximum number of concurrent retries per webhook, so that stuck chats leave capacity for the
-/// others.
+/// Maximum number of concurrent retries per webhook, so that stuck chats leave capacity for other
+/// chats.
 const RETRIES_MAX: usize = CALLS_MAX / 2;
-/// Maximum number of concurrent calls that begin with a message from the same sender, who can have
-/// many groups.
+/// Maximum number of concurrent calls that begin with a message from the same sender. Without it,
+/// one sender could occupy every call by writing in many groups.
 const SENDER_CALLS_MAX: usize = 2;
-/// Maximum number of messages in one webhook call. Each failure divides it by four, because the
-/// endpoint may be too slow for more.
+/// Maximum number of messages in one webhook call. Each failure divides the batch size by four,
+/// because the endpoint may be too slow for larger batches.
 const BATCH_MESSAGES_MAX: usize = 100;
 /// Maximum total size of the message bodies in one webhook call, in bytes. A larger message gets a
 /// call of its own.
@@ -39,10 +39,10 @@ pub(super) struct Backlog {
     /// Chats waiting for their turn, and chats waiting for a retry.
     ready: VecDeque<String>,
     retries: BTreeSet<(Instant, String)>,
-    /// The first sender of each call in progress, by chat.
+    /// The sender of the first message in each call in progress, by chat.
     calls: HashMap<String, String>,
     /// Number of calls in progress that are retries.
-    retrying: usize,
+    retries_in_progress: usize,
     unfinished: BTreeSet<u64>,
     /// The read mark of each message, by seq, until its ack is committed.
     unread: BTreeMap<u64, ReadMark>,
@@ -99,7 +99,8 @@ impl Backlog {
         let seq = seqs.fold(self.end.seq, u64::max);
         self.end = Cursor { incarnation, seq };
         for entry in entries.entries {
-            let is_received = |it: &Envelope| it.kind() != Kind::Notice && it.to.is_empty();
+            let is_received =
+                |candidate: &Envelope| candidate.kind() != Kind::Notice && candidate.to.is_empty();
             let (seq, Some(envelope)) = (entry.seq, entry.envelope.filter(is_received)) else {
                 continue;
             };
@@ -123,7 +124,8 @@ impl Backlog {
     /// Returns the next call that may start. The caller reports its result to [`Backlog::finish`].
     pub(super) fn start(&mut self, now: Instant) -> Option<Batch> {
         while self.retry_at().is_some_and(|at| at <= now) {
-            self.ready.extend(self.retries.pop_first().map(|it| it.1));
+            self.ready
+                .extend(self.retries.pop_first().map(|retry| retry.1));
         }
         if self.calls.len() == CALLS_MAX {
             return None;
@@ -132,7 +134,7 @@ impl Backlog {
         let name = self.ready.remove(index)?;
         let (chat, mut bytes) = (&self.chats[&name], 0);
         self.calls.insert(name.clone(), chat.sender().to_owned());
-        self.retrying += usize::from(chat.failures > 0);
+        self.retries_in_progress += usize::from(chat.failures > 0);
         let next = chat.pending.iter().map(|(_, envelope)| envelope);
         let next = next.take(BATCH_MESSAGES_MAX >> (2 * chat.failures.min(3)));
         let next = next.enumerate().take_while(|(index, envelope)| {
@@ -148,9 +150,12 @@ impl Backlog {
 
     fn can_start(&self, name: &str) -> bool {
         let chat = &self.chats[name];
-        let sender_calls = self.calls.values().filter(|it| *it == chat.sender());
+        let sender_calls = self
+            .calls
+            .values()
+            .filter(|sender| *sender == chat.sender());
         sender_calls.count() < SENDER_CALLS_MAX
-            && (chat.failures == 0 || self.retrying < RETRIES_MAX)
+            && (chat.failures == 0 || self.retries_in_progress < RETRIES_MAX)
     }
 
     /// Records the result of a call.
@@ -158,7 +163,7 @@ impl Backlog {
         let chat = self.chats.get_mut(&batch.chat);
         let chat = chat.expect("a chat is retained while it has a call in progress");
         self.calls.remove(&batch.chat);
-        self.retrying -= usize::from(chat.failures > 0);
+        self.retries_in_progress -= usize::from(chat.failures > 0);
         if !has_succeeded {
             let delay = RETRY_DELAY * (1 << chat.failures.min(16));
             chat.failures += 1;
@@ -268,10 +273,13 @@ mod tests {
             let (edit, deletion) = (change(2, Relation::Edit), change(3, Relation::Deletion));
             let mut backlog = backlog_of([message(0), message(1), edit, deletion]);
             let envelopes = backlog.start(Instant::now()).unwrap().envelopes;
-            let erased = envelopes
+            let redacted_flags = envelopes
                 .iter()
-                .map(|it| it.is_redacted && it.body.is_empty());
-            assert_eq!(erased.collect::<Vec<_>>(), [true, false, true, false]);
+                .map(|envelope| envelope.is_redacted && envelope.body.is_empty());
+            assert_eq!(
+                redacted_flags.collect::<Vec<_>>(),
+                [true, false, true, false]
+            );
         }
     }
 
@@ -302,8 +310,8 @@ mod tests {
         for batch in first {
             backlog.finish(batch, false, now);
         }
-        while let Some(fresh) = backlog.start(now) {
-            backlog.finish(fresh, true, now);
+        while let Some(new_batch) = backlog.start(now) {
+            backlog.finish(new_batch, true, now);
         }
         let retries = std::iter::from_fn(|| backlog.start(now + RETRY_DELAY));
         assert_eq!(retries.count(), RETRIES_MAX);

@@ -6,8 +6,8 @@
 //! duplicated.
 //!
 //! The account's job starts the delivery, and the job's attempts monitor it until the queue is
-//! empty. The delivery outlives each attempt, so that a slow call delays no other. If another node
-//! starts a delivery, its session displaces this one.
+//! empty. The delivery outlives each attempt, so that a slow call does not delay other calls. If
+//! another node starts a delivery, its session displaces this node's session.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use anyhow::{Context as _, anyhow, ensure};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use roost_base::ids::UserId;
+use roost_base::logging::Throttle;
 use roost_base::metrics;
-use roost_base::telemetry::Throttle;
-use roost_base::types::UserId;
 use roost_cluster::replica::ExternalJob;
 use roost_proto::storage::job;
 use roost_proto::v1::server_frame::Frame;
@@ -41,7 +41,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Timeout for a webhook call, including sending its replies.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 /// Time for which one attempt monitors a delivery while occupying a worker slot.
-const WATCH_DURATION: Duration = Duration::from_secs(5);
+const MONITOR_DURATION: Duration = Duration::from_secs(5);
 /// Timeout for the first entries. None arrive if another node has acknowledged them in the
 /// meantime.
 const FIRST_ENTRIES_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +49,8 @@ const FIRST_ENTRIES_TIMEOUT: Duration = Duration::from_secs(5);
 /// expensive by adding the service account to a large group, and the cursor would be blocked behind
 /// it.
 const GROUP_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Delay after a delivery has lost its session. It doubles with each attempt, up to three times.
+/// Delay before restarting a delivery that has lost its session. It doubles with each attempt, up
+/// to three times.
 const RESTART_DELAY_MS: u64 = 1_000;
 
 /// Calls the webhooks of the service accounts whose shards this node leads.
@@ -77,7 +78,8 @@ impl Webhooks {
     /// deliveries.
     #[must_use]
     pub fn new<const N: usize>(sessions: Arc<Sessions>, labels: [&'static str; N]) -> [Self; N] {
-        // Prometheus sees no increase in a counter that first appears as 1.
+        // Initialize the counters, because Prometheus does not detect an increase in a counter
+        // whose first sample is 1.
         for result in ["done", "retried"] {
             metrics::WEBHOOK_CALLS.of(result).increment(0);
         }
@@ -128,10 +130,10 @@ impl Dispatcher {
             while let Some(batch) = backlog.start(Instant::now()) {
                 calls.push(self.deliver_batch(&service, batch));
             }
-            let finished = backlog.finished_cursor();
-            if !is_acking && finished.seq > acked_seq {
-                (acked_seq, is_acking) = (finished.seq, true);
-                session.acknowledge(finished).await;
+            let finished_cursor = backlog.finished_cursor();
+            if !is_acking && finished_cursor.seq > acked_seq {
+                (acked_seq, is_acking) = (finished_cursor.seq, true);
+                session.acknowledge(finished_cursor).await;
             }
         }
         Ok(())
@@ -153,21 +155,23 @@ impl Dispatcher {
             return Ok(());
         }
         let body = json!({"service": service.as_str(), "messages": messages});
-        let (replies, mut failed) = batch.replies(&self.call(service, &body).await?);
+        let (replies, mut failed_count) = batch.replies(&self.call(service, &body).await?);
         if !replies.is_empty() {
             let session = LocalSession::open(&self.sessions, service, None).await;
             let (mut session, mut wait_budget) = (session.map_err(to_anyhow)?, GROUP_WAIT_MAX);
             for reply in &replies {
                 let is_sent = send_reply(&mut session, reply, &mut wait_budget).await;
-                failed += usize::from(!is_sent.map_err(to_anyhow)?);
+                failed_count += usize::from(!is_sent.map_err(to_anyhow)?);
             }
         }
-        if failed > 0 {
-            metrics::REJECTED_REPLIES.handle().increment(failed as u64);
+        if failed_count > 0 {
+            metrics::REJECTED_REPLIES
+                .handle()
+                .increment(failed_count as u64);
             let service = service.as_str();
             tracing::warn!(
                 service,
-                failed,
+                failed_count,
                 "webhook replies were malformed or rejected"
             );
         }
@@ -221,14 +225,16 @@ impl JobHandler for Webhooks {
         let Some(job::Job::CallWebhook(service)) = &job.job.job else {
             return AttemptOutcome::Finished;
         };
-        // A first attempt follows a change to the webhook, so chats no longer wait for their
-        // retries.
-        let running = self.deliveries.lock().remove(service);
-        let mut delivery = running.filter(|_| job.job.failures > 0).unwrap_or_else(|| {
-            let delivery = Arc::clone(&self.dispatcher).deliver(service.clone());
-            AbortOnDropHandle::new(tokio::spawn(delivery))
-        });
-        let delay_ms = match timeout(WATCH_DURATION, &mut delivery).await {
+        // A job's first attempt follows a change to the webhook, so restart the delivery instead of
+        // letting chats wait for their retries.
+        let existing_delivery = self.deliveries.lock().remove(service);
+        let mut delivery = existing_delivery
+            .filter(|_| job.job.failures > 0)
+            .unwrap_or_else(|| {
+                let delivery = Arc::clone(&self.dispatcher).deliver(service.clone());
+                AbortOnDropHandle::new(tokio::spawn(delivery))
+            });
+        let delay_ms = match timeout(MONITOR_DURATION, &mut delivery).await {
             Err(_) => {
                 self.deliveries.lock().insert(service.clone(), delivery);
                 0

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt as _;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_proto::v1::client_frame::Frame as In;
@@ -55,8 +55,8 @@ impl LocalSession {
         }
     }
 
-    /// Sends a text, and returns the response once it is accepted. Reusing an id for the same
-    /// recipient does not create a second message.
+    /// Sends a text message, and returns the response once the message is accepted. Reusing an id
+    /// for the same recipient does not create a second message.
     pub async fn send(
         &mut self,
         to: &UserId,

@@ -1,6 +1,6 @@
-//! Bots and backends that send messages and reply to them. A node acts for such an application
-//! through an ordinary session of its service account, so the usual session limits, ordering and
-//! guarantees apply.
+//! Integration for bots and backends that send and reply to messages. A node acts for each
+//! application through an ordinary session of the application's service account, so the usual
+//! session limits, ordering and guarantees apply.
 //!
 //! [`local_session`] implements that session. [`dispatcher`] delivers a service account's messages
 //! to its webhook, in the order that [`backlog`] chooses. [`ssrf_guard`] decides which hosts a

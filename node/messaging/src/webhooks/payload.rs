@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use roost_base::app_ids;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::{message_file, message_text};
 use roost_proto::v1::{Envelope, Relation};
 use roost_state::shard::message_id;
@@ -25,11 +25,12 @@ pub(super) struct Batch {
     pub(super) envelopes: Vec<Envelope>,
 }
 
-/// A text that a bot sends to the chat of a message.
+/// A bot's text reply, sent to the chat of the original message.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Reply {
     pub(super) to: UserId,
-    /// Derived from the message, so that a repeated call does not create a second reply.
+    /// The reply's id. It is derived from the original message, so that a repeated call does not
+    /// create a second reply.
     pub(super) id: String,
     pub(super) text: String,
 }
@@ -50,14 +51,18 @@ struct RawReply {
 impl Batch {
     /// Returns the messages for the webhook, excluding those that were redacted while pending.
     pub(super) fn messages(&self) -> Vec<Value> {
-        let messages = self.envelopes.iter().filter(|it| !it.is_redacted);
+        let messages = self
+            .envelopes
+            .iter()
+            .filter(|envelope| !envelope.is_redacted);
         messages
-            .filter_map(|it| message_json(public_id(it), it))
+            .filter_map(|envelope| message_json(public_id(envelope), envelope))
             .collect()
     }
 
-    /// Parses a webhook's response. Returns the replies and the number that were dropped. A
-    /// malformed response counts as one; plain text without brackets, such as `OK`, counts as none.
+    /// Parses a webhook's response. Returns the replies and the number of dropped replies. A
+    /// malformed response counts as one dropped reply; plain text without brackets, such as `OK`,
+    /// does not count.
     ///
     /// A bot's reply cannot be replied to. Otherwise two bots in one group would reply to each
     /// other forever.
@@ -69,10 +74,13 @@ impl Batch {
             return (Vec::new(), usize::from(!is_plain));
         };
         let raw_replies = replies.unwrap_or_default();
-        let is_reply =
-            |it: &&Envelope| UserId::is_service(&it.from) && it.id.starts_with(REPLY_ID_PREFIX);
-        let repliable = self.envelopes.iter().filter(|it| !is_reply(it));
-        let mut counts: HashMap<String, usize> = repliable.map(|it| (public_id(it), 0)).collect();
+        let is_reply = |envelope: &&Envelope| {
+            UserId::is_service(&envelope.from) && envelope.id.starts_with(REPLY_ID_PREFIX)
+        };
+        let reply_targets = self.envelopes.iter().filter(|envelope| !is_reply(envelope));
+        let mut counts: HashMap<String, usize> = reply_targets
+            .map(|envelope| (public_id(envelope), 0))
+            .collect();
         let replies = raw_replies.iter().take(REPLIES_MAX).filter_map(|reply| {
             let RawReply { message, text } = serde_json::from_str(reply.get()).ok()?;
             let count = counts.get_mut(&message)?;
@@ -84,8 +92,8 @@ impl Batch {
             })
         });
         let replies: Vec<Reply> = replies.collect();
-        let malformed = raw_replies.len() - replies.len();
-        (replies, malformed)
+        let malformed_count = raw_replies.len() - replies.len();
+        (replies, malformed_count)
     }
 }
 
@@ -155,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a batch of two texts in a group.
+    /// Returns a batch of two text messages in a group.
     fn batch() -> Batch {
         let chat = "group.app.team".to_owned();
         let text = |from: &str| Envelope {
@@ -175,12 +183,12 @@ mod tests {
 
     #[test]
     fn message_resent_after_restore_keeps_its_id() {
-        let mut restored = batch();
+        let mut restored_batch = batch();
         let (incarnation, seq) = (1, 1 << 40);
-        restored.envelopes[0].message_ref = Some(Cursor { incarnation, seq });
-        assert_eq!(restored.messages(), batch().messages());
-        restored.envelopes[0].sent_at_ms += 1;
-        assert_ne!(restored.messages()[0]["id"], id_at(0));
+        restored_batch.envelopes[0].message_ref = Some(Cursor { incarnation, seq });
+        assert_eq!(restored_batch.messages(), batch().messages());
+        restored_batch.envelopes[0].sent_at_ms += 1;
+        assert_ne!(restored_batch.messages()[0]["id"], id_at(0));
     }
 
     #[test]
@@ -198,12 +206,16 @@ mod tests {
         let raw_replies = [id_at(1), id_at(0), id_at(1), "other".into()]
             .map(|id| json!({"message": id, "text": "Hi"}));
         let response = format!("\u{feff}{}", json!({"replies": raw_replies}));
-        let (replies, malformed) = batch().replies(response.as_bytes());
-        assert!(replies.iter().all(|it| it.to.as_str() == "group.app.team"));
-        let ids: Vec<_> = replies.into_iter().map(|it| it.id).collect();
+        let (replies, malformed_count) = batch().replies(response.as_bytes());
+        assert!(
+            replies
+                .iter()
+                .all(|reply| reply.to.as_str() == "group.app.team")
+        );
+        let ids: Vec<_> = replies.into_iter().map(|reply| reply.id).collect();
         let expected =
             [(1, 1), (0, 1), (1, 2)].map(|(index, n)| format!("reply.{}.{n}", id_at(index)));
-        assert_eq!((ids, malformed), (expected.to_vec(), 1));
+        assert_eq!((ids, malformed_count), (expected.to_vec(), 1));
     }
 
     #[test]
@@ -230,8 +242,8 @@ mod tests {
             .replace("FIRST", &id_at(0))
             .replace("LAST", &id_at(1));
         let response = response.as_bytes();
-        let (replies, malformed) = batch().replies(response);
-        assert_eq!((replies.len(), malformed), (1, 1));
+        let (replies, malformed_count) = batch().replies(response);
+        assert_eq!((replies.len(), malformed_count), (1, 1));
         assert_eq!(batch().replies(&response[..50]), (Vec::new(), 1));
     }
 

@@ -116,9 +116,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let proxy = format!("http://ann:secret@{}", listener.local_addr().unwrap());
         let server_side = async {
-            let (mut unreachable, _) = listener.accept().await.unwrap();
-            read_until(&mut unreachable, "\r\n\r\n").await;
-            unreachable
+            let (mut first_stream, _) = listener.accept().await.unwrap();
+            read_until(&mut first_stream, "\r\n\r\n").await;
+            first_stream
                 .write_all(b"HTTP/1.1 503 No\r\n\r\n")
                 .await
                 .unwrap();
@@ -143,7 +143,8 @@ mod tests {
                 .intercept(&url.parse().unwrap());
             let client = http_client::builder().tls_certs_only([]).build().unwrap();
             let request = client.post(url).body("ping").build().unwrap();
-            let addresses = ["[2001:db8::1]:8443", "192.0.2.1:8443"].map(|it| it.parse().unwrap());
+            let addresses =
+                ["[2001:db8::1]:8443", "192.0.2.1:8443"].map(|address| address.parse().unwrap());
             let (proxy, tls) = (proxy.unwrap(), connector(roots).unwrap());
             let response = send(&proxy, &addresses, &tls, request).await.unwrap();
             response.text().await.unwrap()

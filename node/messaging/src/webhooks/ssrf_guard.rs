@@ -124,20 +124,22 @@ struct PublicOnlyResolver;
 impl Resolve for PublicOnlyResolver {
     fn resolve(&self, name: Name) -> Resolving {
         Box::pin(async move {
-            let public = resolve_public(name.as_str(), 0).await?;
-            Ok(Box::new(public.into_iter()) as Addrs)
+            let public_addresses = resolve_public(name.as_str(), 0).await?;
+            Ok(Box::new(public_addresses.into_iter()) as Addrs)
         })
     }
 }
 
 /// Returns the public addresses of `host`. Fails if it has none.
 async fn resolve_public(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let resolved = tokio::net::lookup_host((host, port)).await?;
-    let public: Vec<SocketAddr> = resolved.filter(|it| is_public(it.ip())).collect();
-    if public.is_empty() {
+    let addresses = tokio::net::lookup_host((host, port)).await?;
+    let public_addresses: Vec<SocketAddr> = addresses
+        .filter(|address| is_public(address.ip()))
+        .collect();
+    if public_addresses.is_empty() {
         return Err(io::Error::other(PRIVATE_HOST_ERROR));
     }
-    Ok(public)
+    Ok(public_addresses)
 }
 
 #[cfg(test)]
@@ -153,9 +155,9 @@ mod tests {
         let scope = |url| check_url(&app, url).ok();
         assert_eq!(scope("https://example.com/roost"), Some(HostScope::Public));
         let is_encrypted = false;
-        let private = Some(HostScope::Private { is_encrypted });
-        assert_eq!(scope("http://bots.internal:8080/"), private);
-        for rejected in [
+        let private_scope = Some(HostScope::Private { is_encrypted });
+        assert_eq!(scope("http://bots.internal:8080/"), private_scope);
+        for rejected_url in [
             "http://example.com/",
             "http://bots.internal@example.com/",
             "file:///etc/passwd",
@@ -169,11 +171,12 @@ mod tests {
             "https://[64:ff9b::a00:1]/",
             "https://[fd00::1]/",
         ] {
-            assert_eq!(scope(rejected), None, "{rejected}");
+            assert_eq!(scope(rejected_url), None, "{rejected_url}");
         }
     }
 
-    /// The URL bypasses [`check_url`], so it stands in for a name that resolves to its address.
+    /// The test skips [`check_url`], so each IP address in a URL stands in for a host name that
+    /// resolves to that address.
     #[tokio::test]
     async fn proxy_is_used_only_for_public_addresses() {
         let proxy = tokio::net::TcpListener::bind("127.0.0.1:0")
@@ -197,9 +200,9 @@ mod tests {
     #[tokio::test]
     async fn resolver_rejects_private_addresses() {
         let name = "localhost".parse().expect("a name");
-        let rejected = PublicOnlyResolver.resolve(name).await.err();
+        let rejection = PublicOnlyResolver.resolve(name).await.err();
         assert_eq!(
-            rejected.map(|error| error.to_string()),
+            rejection.map(|error| error.to_string()),
             Some(PRIVATE_HOST_ERROR.into())
         );
     }

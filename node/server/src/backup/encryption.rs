@@ -22,8 +22,8 @@ const MAGIC: &[u8; 8] = b"roostbk1";
 const SALT_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
 
-/// Maximum frame size: several times that of a snapshot chunk with the largest row. It limits the
-/// allocation that a corrupt length can cause.
+/// Maximum frame size, several times the size of a snapshot chunk that holds the largest possible
+/// row. It limits the allocation that a corrupt length can cause.
 const FRAME_BYTES_MAX: usize = 32 << 20;
 
 /// Permanent corruption of an object, as opposed to a possibly transient disk or network error.

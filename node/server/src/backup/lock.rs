@@ -35,8 +35,9 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which an unchanged lease is assumed to belong to a dead command.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
-const WAITING: &str = "waiting for another command to release the repository";
-const BUSY: &str = "another backup or prune is still using this repository; try again later";
+const WAITING_MESSAGE: &str = "waiting for another command to release the repository";
+const BUSY_MESSAGE: &str =
+    "another backup or prune is still using this repository; try again later";
 
 /// Proof that this command holds the lock; see [`Repository::with_lock`].
 #[derive(Debug, Default)]
@@ -88,28 +89,28 @@ impl Repository {
         loop {
             match file.try_lock() {
                 Ok(()) => return Ok(file),
-                Err(TryLockError::WouldBlock) => ensure!(Instant::now() < deadline, BUSY),
+                Err(TryLockError::WouldBlock) => ensure!(Instant::now() < deadline, BUSY_MESSAGE),
                 Err(TryLockError::Error(error)) => return Err(error).with_context(context),
             }
-            self.progress.start(WAITING, None);
+            self.progress.start(WAITING_MESSAGE, None);
             sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Acquires the lease and returns the time at which it was written. Returns `None` if the
-    /// bucket rejects writes and has no other lease: a full bucket must still be prunable, and no
-    /// backup can be written to it.
+    /// bucket rejects writes and has no other lease. This allows a full bucket to be pruned, and is
+    /// safe because no backup can be written to it.
     async fn acquire_lease(&self, lease: &Path, deadline: Instant) -> Result<Option<Instant>> {
         loop {
-            let written = self.write_lease(lease).await;
-            let mut others = self.list_leases().await?;
-            others.retain(|other| other.location != *lease);
-            if others.is_empty() {
-                return Ok(written);
+            let written_at = self.write_lease(lease).await;
+            let mut other_leases = self.list_leases().await?;
+            other_leases.retain(|other| other.location != *lease);
+            if other_leases.is_empty() {
+                return Ok(written_at);
             }
             self.delete(lease.as_ref()).await?;
-            self.progress.start(WAITING, None);
-            self.wait_for_leases(others, deadline).await?;
+            self.progress.start(WAITING_MESSAGE, None);
+            self.wait_for_leases(other_leases, deadline).await?;
         }
     }
 
@@ -117,7 +118,7 @@ impl Repository {
     async fn wait_for_leases(&self, mut leases: Vec<ObjectMeta>, deadline: Instant) -> Result<()> {
         let mut changed_at = Instant::now();
         while !leases.is_empty() && changed_at.elapsed() < LEASE_TIMEOUT {
-            ensure!(Instant::now() < deadline, BUSY);
+            ensure!(Instant::now() < deadline, BUSY_MESSAGE);
             // Add jitter, so that two waiting commands do not collide again.
             sleep(RETRY_INTERVAL.mul_f64(1.0 + rand::random::<f64>())).await;
             let current = self.list_leases().await?;
@@ -134,17 +135,17 @@ impl Repository {
     async fn renew(&self, lease: &Path, lock: &Lock) -> std::convert::Infallible {
         loop {
             sleep(RENEW_INTERVAL).await;
-            let written = self.write_lease(lease).await;
-            if written.is_some() && lock.ensure_held().is_ok() {
-                lock.renewed_at.set(written);
+            let written_at = self.write_lease(lease).await;
+            if written_at.is_some() && lock.ensure_held().is_ok() {
+                lock.renewed_at.set(written_at);
             }
         }
     }
 
     async fn write_lease(&self, lease: &Path) -> Option<Instant> {
         let started_at = Instant::now();
-        let written = self.store.put(lease, Bytes::new().into()).await;
-        written.is_ok().then_some(started_at)
+        let result = self.store.put(lease, Bytes::new().into()).await;
+        result.is_ok().then_some(started_at)
     }
 
     async fn list_leases(&self) -> Result<Vec<ObjectMeta>> {

@@ -15,13 +15,13 @@
 //! All non-empty objects are encrypted ([`encryption`]). The meta shard is not backed up, because a
 //! restored cluster has different nodes.
 
+pub mod audit_log_replay;
 mod encryption;
 mod lock;
 mod name;
 mod progress;
 mod prune;
 mod read;
-pub mod replay;
 mod repository;
 #[cfg(test)]
 mod tests;
@@ -36,5 +36,5 @@ pub use read::{Backup, Part, VerifyErrors};
 pub use repository::Repository;
 pub use write::{CompletedBackup, write};
 
-/// Number of parts that are copied or verified concurrently.
+/// Number of parts (shard snapshots and files) that are copied or verified concurrently.
 const PART_CONCURRENCY: usize = 4;

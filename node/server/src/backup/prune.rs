@@ -1,9 +1,9 @@
 //! Deletes old backups, the leftovers of failed runs, and files that no backup references.
 //!
-//! Retention applies to each cluster separately. It starts from the cluster's newest backup that
-//! has just been fully read and verified; if there is none, no backup of that cluster is deleted.
-//! The complete [`Plan`] is computed before anything is deleted, and executing it needs no free
-//! space.
+//! Retention applies to each cluster separately. It counts back from the cluster's newest intact
+//! backup, which is verified by reading it in full. If the cluster has no intact backup, none of
+//! its backups are deleted. The complete [`Plan`] is computed before anything is deleted, and
+//! executing it needs no free space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -28,9 +28,9 @@ use super::{Lock, Name, PART_CONCURRENCY};
 pub struct Retention {
     /// Number of most recent backups to keep.
     pub last: usize,
-    /// Number of days for which the last backup is kept.
+    /// Number of daily backups to keep (the last backup of each day).
     pub daily: usize,
-    /// Number of weeks for which the last backup is kept.
+    /// Number of weekly backups to keep (the last backup of each week).
     pub weekly: usize,
 }
 
@@ -39,7 +39,8 @@ pub struct Retention {
 pub enum Scope<'a> {
     /// Backups that the retention policy does not keep, for one cluster or for all.
     Expired(Retention, Option<&'a str>),
-    /// Like `Expired`, for the cluster of this backup, which was verified when it was written.
+    /// Like `Expired`, but limited to the cluster of the given backup, which was already verified
+    /// when it was written.
     ReplacedBy(Retention, &'a Name),
     /// All backups of this cluster. Another cluster must have a newer, intact backup.
     Cluster(&'a str),
@@ -69,7 +70,7 @@ pub struct Plan {
     /// Total size of the deleted objects, in bytes.
     pub bytes: u64,
     objects: Vec<String>,
-    temporary: Vec<PathBuf>,
+    temporary_files: Vec<PathBuf>,
 }
 
 /// The manifests of all complete backups, with `None` for a corrupt one.
@@ -89,7 +90,8 @@ impl Plan {
         }
         let mut backups = decide(repository, &manifests, scope).await?;
         let (mut plan, markers) = Self::for_backups(repository, &mut backups).await?;
-        // A repository with no backups or failed runs may be a copy that has just started.
+        // A repository with neither backups nor failed runs may be the target of a copy that has
+        // just started, so keep its files.
         let files = unused_files(repository, &manifests, &backups).await?;
         let files = files.filter(|_| !backups.is_empty()).unwrap_or_default();
         plan.files = files.len();
@@ -98,16 +100,17 @@ impl Plan {
         Ok(Self { backups, ..plan })
     }
 
-    /// Plans to delete only the shard states left by failed runs. Their files are kept for reuse.
+    /// Plans to delete only the shard snapshots left by failed runs. The user files from those runs
+    /// are kept for reuse.
     pub(super) async fn for_failed_runs(repository: &Repository) -> Result<Self> {
         let complete = repository.list_backups().await?.into_iter();
         let mut backups = complete.map(|name| (name, Verdict::Keep)).collect();
         Ok(Self::for_backups(repository, &mut backups).await?.0)
     }
 
-    /// Adds the failed runs to `backups`, and plans to delete the shard states of those that are
-    /// not kept. Also returns their manifests and markers, which are deleted last so that the next
-    /// prune finds any leftovers.
+    /// Adds the failed runs to `backups`, and plans to delete the shard snapshots of all backups
+    /// that are not kept. Also returns the manifests and markers of those backups, which are
+    /// deleted last so that the next prune finds any leftovers.
     async fn for_backups(
         repository: &Repository,
         backups: &mut BTreeMap<Name, Verdict>,
@@ -117,11 +120,12 @@ impl Plan {
             let Some(name) = backup_of(&object) else {
                 continue;
             };
-            let is_state = object != manifest_object(&name) && object != unfinished_object(&name);
+            let is_snapshot =
+                object != manifest_object(&name) && object != unfinished_object(&name);
             let verdict = *backups.entry(name).or_insert(Verdict::DeleteIncomplete);
             if matches!(verdict, Verdict::Delete | Verdict::DeleteIncomplete) {
                 plan.bytes += bytes;
-                let objects = if is_state {
+                let objects = if is_snapshot {
                     &mut plan.objects
                 } else {
                     &mut markers
@@ -131,7 +135,7 @@ impl Plan {
         }
         for (path, bytes) in repository.temporary_files()? {
             plan.bytes += bytes;
-            plan.temporary.push(path);
+            plan.temporary_files.push(path);
         }
         Ok((plan, markers))
     }
@@ -142,7 +146,7 @@ impl Plan {
     /// Fails if an object cannot be deleted or the lock is lost. The next prune deletes the rest.
     pub async fn execute(&self, repository: &Repository, lock: &Lock) -> Result<()> {
         repository.progress.start("deleting", None);
-        for path in &self.temporary {
+        for path in &self.temporary_files {
             fs::remove_file(path).with_context(|| format!("cannot delete {}", path.display()))?;
             // Fails harmlessly unless the directory is now empty.
             drop(path.parent().map(fs::remove_dir));
@@ -164,13 +168,13 @@ impl Retention {
             (self.daily, Name::day),
             (self.weekly, Name::week),
         ];
-        let mut kept = BTreeSet::new();
+        let mut retained_names = BTreeSet::new();
         for (count, period) in rules {
             let mut periods = BTreeSet::new();
             let latest = backups.iter().filter(|name| periods.insert(period(name)));
-            kept.extend(latest.take(count));
+            retained_names.extend(latest.take(count));
         }
-        kept
+        retained_names
     }
 }
 
@@ -179,13 +183,13 @@ async fn decide(
     manifests: &Manifests,
     scope: Scope<'_>,
 ) -> Result<BTreeMap<Name, Verdict>> {
-    let initial = |manifest: &Option<BackupManifest>| match manifest {
+    let initial_verdict = |manifest: &Option<BackupManifest>| match manifest {
         Some(_) => Verdict::Keep,
         None => Verdict::KeepCorrupt,
     };
     let verdicts = manifests
         .iter()
-        .map(|(name, manifest)| (name.clone(), initial(manifest)));
+        .map(|(name, manifest)| (name.clone(), initial_verdict(manifest)));
     let mut verdicts: BTreeMap<Name, Verdict> = verdicts.collect();
     let (retention, cluster_filter, verified) = match scope {
         Scope::Expired(retention, cluster) => (Some(retention), cluster, None),
@@ -220,11 +224,11 @@ async fn decide(
                 expire(retention, rest, &mut verdicts);
             }
             None => {
-                let newer: Vec<&Name> = newest_first
+                let newer_backups: Vec<&Name> = newest_first
                     .take_while(|name| *name > cluster_backups[0])
                     .collect();
                 ensure!(
-                    first_intact(repository, manifests, &newer, None)
+                    first_intact(repository, manifests, &newer_backups, None)
                         .await?
                         .is_some(),
                     "nothing was deleted, because no other cluster has a newer, intact backup"
@@ -241,8 +245,8 @@ async fn decide(
 }
 
 /// Returns the files that no remaining backup references, with their sizes. Returns `None` if a
-/// remaining backup's manifest is unreadable, because another copy of the repository may still have
-/// it.
+/// remaining backup's manifest is unreadable, because the manifest may still be recoverable from
+/// another copy of the repository.
 async fn unused_files(
     repository: &Repository,
     manifests: &Manifests,
@@ -265,15 +269,15 @@ async fn unused_files(
 
 /// Applies a retention policy to the backups of one cluster, newest first.
 fn expire(retention: Retention, backups: &[&Name], verdicts: &mut BTreeMap<Name, Verdict>) {
-    let readable = backups
+    let readable_backups = backups
         .iter()
         .copied()
         .filter(|name| verdicts[*name] == Verdict::Keep);
-    let kept = retention.select(&readable.collect::<Vec<_>>());
+    let retained_names = retention.select(&readable_backups.collect::<Vec<_>>());
     for &name in backups {
         let is_expired = match verdicts[name] {
-            Verdict::KeepCorrupt => kept.first().is_some_and(|oldest| name < *oldest),
-            _ => !kept.contains(name),
+            Verdict::KeepCorrupt => retained_names.first().is_some_and(|oldest| name < *oldest),
+            _ => !retained_names.contains(name),
         };
         if is_expired {
             verdicts.insert(name.clone(), Verdict::Delete);

@@ -23,7 +23,7 @@ pub struct Backup<'r> {
     pub manifest: BackupManifest,
 }
 
-/// A sequential reader for one shard state or file in a backup.
+/// A sequential reader for one shard snapshot or file in a backup.
 pub struct Part {
     object: String,
     frames: Decryptor<BufReader>,
@@ -35,8 +35,8 @@ pub struct Part {
 /// The errors found while verifying a backup's parts.
 #[derive(Debug)]
 pub struct VerifyErrors {
-    /// Errors in shard states. Any of these prevents a restore.
-    pub states: Vec<anyhow::Error>,
+    /// Errors in shard snapshots. Any of these prevents a restore.
+    pub snapshots: Vec<anyhow::Error>,
     /// Errors in files. Everything else can still be restored.
     pub files: Vec<anyhow::Error>,
 }
@@ -62,7 +62,7 @@ async fn collect_errors(
         .await
 }
 
-/// Returns a backup's objects, excluding its manifest, each with its size in bytes. Shard states
+/// Returns a backup's objects, excluding its manifest, each with its size in bytes. Shard snapshots
 /// come first.
 pub(super) fn parts(name: &Name, manifest: &BackupManifest) -> impl Iterator<Item = (String, u64)> {
     let shards = (0..).zip(&manifest.shard_bytes);
@@ -75,8 +75,9 @@ pub(super) fn parts(name: &Name, manifest: &BackupManifest) -> impl Iterator<Ite
 }
 
 impl Repository {
-    /// Returns the backup with this name or sequence number or, if none is given, the newest backup
-    /// of each cluster, oldest first. `cluster` restricts either selection to one cluster.
+    /// Returns the backup with the given name or sequence number. If `backup` is `None`, returns
+    /// the newest backup of each cluster, oldest first. In both cases, `cluster` restricts the
+    /// selection to one cluster.
     ///
     /// # Errors
     /// Fails if no backup matches or the repository cannot be read.
@@ -113,7 +114,7 @@ impl<'r> Backup<'r> {
         })
     }
 
-    /// Returns the total size of all shard states and stored files, in bytes.
+    /// Returns the total size of all shard snapshots and stored files, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         parts(&self.name, &self.manifest)
@@ -126,9 +127,9 @@ impl<'r> Backup<'r> {
     pub async fn verify(&mut self) -> VerifyErrors {
         let repository = self.repository;
         repository.progress.start("verifying", Some(self.bytes()));
-        let states = parts(&self.name, &self.manifest).take(self.manifest.shard_bytes.len());
-        let states = states.map(|(object, bytes)| verify_object(repository, object, bytes));
-        let states = collect_errors(states).await;
+        let snapshots = parts(&self.name, &self.manifest).take(self.manifest.shard_bytes.len());
+        let snapshots = snapshots.map(|(object, bytes)| verify_object(repository, object, bytes));
+        let snapshots = collect_errors(snapshots).await;
         let files = self.manifest.files.iter_mut().map(async |file| {
             let object = file_object(file);
             let result = match file.copy() {
@@ -139,10 +140,10 @@ impl<'r> Backup<'r> {
             result.inspect_err(|_| file.set_copy(FileCopy::Missing))
         });
         let files = collect_errors(files).await;
-        VerifyErrors { states, files }
+        VerifyErrors { snapshots, files }
     }
 
-    /// Opens the state of a user shard.
+    /// Opens the snapshot of a user shard.
     ///
     /// # Errors
     /// Fails if the object is missing or corrupt.

@@ -105,13 +105,13 @@ impl Repository {
     /// only if its parent exists.
     pub async fn init(location: &str, key: Key) -> Result<()> {
         if !is_bucket(location)? && !std::path::Path::new(location).is_dir() {
-            let created = fs::DirBuilder::new().mode(0o700).create(location);
-            created.with_context(|| format!("cannot create the directory {location}"))?;
+            let result = fs::DirBuilder::new().mode(0o700).create(location);
+            result.with_context(|| format!("cannot create the directory {location}"))?;
         }
         let repository = Self::connect(location, key)?;
         let has_config = match repository.store.head(&CONFIG.into()).await {
             Err(object_store::Error::NotFound { .. }) => false,
-            found => found.map(|_| true)?,
+            head_result => head_result.map(|_| true)?,
         };
         ensure!(
             !has_config && repository.list(BACKUPS).await?.is_empty(),
@@ -135,7 +135,8 @@ impl Repository {
             Ok(_) => return Ok(repository),
             Err(error) => error.downcast::<Corruption>()?,
         };
-        // Any manifest also verifies the key, so losing the config object does not lose any backup.
+        // The key can also be verified against any manifest, so backups stay accessible if the
+        // config object is lost.
         let backups = repository.list_backups().await?;
         for name in backups.iter().rev() {
             if repository.read_manifest(name).await.is_ok() {
@@ -176,7 +177,10 @@ impl Repository {
     /// Fails if the repository cannot be read.
     pub async fn list_backups(&self) -> Result<Vec<Name>> {
         let objects = self.list(BACKUPS).await?;
-        let mut names: BTreeSet<Name> = objects.keys().filter_map(|it| backup_of(it)).collect();
+        let mut names: BTreeSet<Name> = objects
+            .keys()
+            .filter_map(|object| backup_of(object))
+            .collect();
         names.retain(|name| {
             objects.contains_key(&manifest_object(name))
                 || !objects.contains_key(&unfinished_object(name))
@@ -206,7 +210,7 @@ impl Repository {
         let bytes = manifest.encode_to_vec();
         let frames = bytes
             .chunks(FRAME_BYTES)
-            .map(|it| Ok(Bytes::copy_from_slice(it)));
+            .map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
         self.write(&manifest_object(backup), stream::iter(frames))
             .await?;
         Ok(())
@@ -216,11 +220,11 @@ impl Repository {
     /// objects.
     pub(super) async fn mark_unfinished(&self, backup: &Name) -> Result<()> {
         let object = unfinished_object(backup);
-        let written = self
+        let result = self
             .store
             .put(&object.as_str().into(), Bytes::new().into())
             .await;
-        written
+        result
             .map(drop)
             .with_context(|| format!("cannot write {object}"))
     }
@@ -257,7 +261,7 @@ impl Repository {
         let mut writer = writer.with_max_concurrency(1);
         let context = || format!("cannot write {object}");
         let (mut frames, mut bytes) = (std::pin::pin!(frames), 0);
-        let written = async {
+        let upload = async {
             let (mut encryptor, header) = Encryptor::new(&self.key, object);
             writer.put(header).await.with_context(context)?;
             while let Some(frame) = frames.try_next().await? {
@@ -274,9 +278,9 @@ impl Repository {
                 .await
                 .with_context(context)
         };
-        if let Err(error) = written.await {
-            // The original error is more useful, and a bucket can be configured to clean up
-            // incomplete uploads.
+        if let Err(error) = upload.await {
+            // Ignore abort errors: the original error is more useful, and a bucket can be
+            // configured to clean up incomplete uploads.
             drop(writer.abort().await);
             return Err(error);
         }
@@ -285,11 +289,11 @@ impl Repository {
     }
 
     pub(super) async fn read(&self, object: &str) -> Result<Decryptor<BufReader>> {
-        let found = match self.store.head(&object.into()).await {
+        let metadata = match self.store.head(&object.into()).await {
             Err(object_store::Error::NotFound { .. }) => bail!(Corruption::Missing),
-            found => found?,
+            metadata => metadata?,
         };
-        let reader = BufReader::with_capacity(Arc::clone(&self.store), &found, BUFFER_BYTES);
+        let reader = BufReader::with_capacity(Arc::clone(&self.store), &metadata, BUFFER_BYTES);
         Decryptor::new(&self.key, object, reader).await
     }
 

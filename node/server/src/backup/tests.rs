@@ -21,8 +21,8 @@ use super::*;
 const DAY_MS: u64 = 86_400_000;
 /// A Monday.
 const MONDAY: u64 = 20_003;
-const REAL: &str = "11111111-real";
-const COPY: &str = "22222222-copy";
+const ORIGINAL_CLUSTER: &str = "11111111-real";
+const CLONED_CLUSTER: &str = "22222222-copy";
 
 fn key() -> Key {
     Key::parse(Token::generate().reveal()).unwrap()
@@ -84,13 +84,13 @@ async fn write_backup(repository: &Repository, cluster: &str, day: u64, files: &
 
 /// Prunes the repository and returns the sequence numbers of the remaining backups.
 async fn prune(repository: &Repository, scope: Scope<'_>) -> Vec<u64> {
-    let pruned = repository.with_lock(async |lock| {
+    let result = repository.with_lock(async |lock| {
         Plan::new(repository, scope)
             .await?
             .execute(repository, lock)
             .await
     });
-    pruned.await.unwrap();
+    result.await.unwrap();
     let remaining = repository.list_backups().await.unwrap();
     remaining.iter().map(|name| name.sequence).collect()
 }
@@ -105,10 +105,10 @@ async fn list_files(repository: &Repository) -> Vec<String> {
 #[tokio::test]
 async fn prune_deletes_expired_and_incomplete_backups_and_unreferenced_files() {
     let repository = repository();
-    write_backup(&repository, REAL, 1, &["a", "b"]).await;
-    write_backup(&repository, REAL, 2, &["b"]).await;
-    write_backup(&repository, REAL, 3, &["d"]).await;
-    let failed = write_backup(&repository, REAL, 4, &["c"]).await;
+    write_backup(&repository, ORIGINAL_CLUSTER, 1, &["a", "b"]).await;
+    write_backup(&repository, ORIGINAL_CLUSTER, 2, &["b"]).await;
+    write_backup(&repository, ORIGINAL_CLUSTER, 3, &["d"]).await;
+    let failed = write_backup(&repository, ORIGINAL_CLUSTER, 4, &["c"]).await;
     repository.mark_unfinished(&failed).await.unwrap();
     repository.delete(&manifest_object(&failed)).await.unwrap();
 
@@ -132,9 +132,9 @@ async fn prune_deletes_expired_and_incomplete_backups_and_unreferenced_files() {
 async fn retries_do_not_evict_daily_or_weekly_backups() {
     let repository = repository();
     for day in (MONDAY..MONDAY + 16).chain([MONDAY + 15; 7]) {
-        write_backup(&repository, REAL, day, &[]).await;
+        write_backup(&repository, ORIGINAL_CLUSTER, day, &[]).await;
     }
-    // The last backups of two Sundays, of Monday and of Tuesday.
+    // Keeps the last backup from each of the two Sundays, the final Monday and the final Tuesday.
     assert_eq!(prune(&repository, keep(0, 2, 3)).await, [7, 14, 15, 23]);
 }
 
@@ -142,7 +142,7 @@ async fn retries_do_not_evict_daily_or_weekly_backups() {
 async fn misdated_backup_neither_hides_nor_outlives_later_ones() {
     let repository = repository();
     for day in [100, 9_000, 101, 102] {
-        write_backup(&repository, REAL, day, &[]).await;
+        write_backup(&repository, ORIGINAL_CLUSTER, day, &[]).await;
     }
     assert_eq!(repository.select(None, None).await.unwrap()[0].sequence, 4);
     assert_eq!(prune(&repository, keep(0, 2, 0)).await, [3, 4]);
@@ -152,9 +152,9 @@ async fn misdated_backup_neither_hides_nor_outlives_later_ones() {
 async fn corrupt_backup_does_not_evict_intact_one_and_eventually_expires() {
     for part in 0..3 {
         let repository = repository();
-        write_backup(&repository, REAL, 1, &[]).await;
-        write_backup(&repository, REAL, 2, &["a"]).await;
-        let name = write_backup(&repository, REAL, 3, &["b"]).await;
+        write_backup(&repository, ORIGINAL_CLUSTER, 1, &[]).await;
+        write_backup(&repository, ORIGINAL_CLUSTER, 2, &["a"]).await;
+        let name = write_backup(&repository, ORIGINAL_CLUSTER, 3, &["b"]).await;
         let objects = [
             manifest_object(&name),
             shard_object(&name, 0),
@@ -163,7 +163,7 @@ async fn corrupt_backup_does_not_evict_intact_one_and_eventually_expires() {
         corrupt(&repository, &objects[part]).await;
         assert_eq!(prune(&repository, keep(1, 0, 0)).await, [2, 3]);
         assert!(list_files(&repository).await.contains(&"a".to_owned()));
-        write_backup(&repository, REAL, 4, &[]).await;
+        write_backup(&repository, ORIGINAL_CLUSTER, 4, &[]).await;
         assert_eq!(prune(&repository, keep(1, 0, 0)).await, [4]);
     }
 }
@@ -172,7 +172,7 @@ async fn corrupt_backup_does_not_evict_intact_one_and_eventually_expires() {
 async fn prune_deletes_nothing_without_intact_backup() {
     let repository = repository();
     for day in 1..=3 {
-        let name = write_backup(&repository, REAL, day, &["a"]).await;
+        let name = write_backup(&repository, ORIGINAL_CLUSTER, day, &["a"]).await;
         corrupt(&repository, &shard_object(&name, 0)).await;
     }
     assert_eq!(prune(&repository, keep(1, 0, 0)).await, [1, 2, 3]);
@@ -183,8 +183,8 @@ async fn partially_copied_repository_keeps_and_lists_all_backups() {
     let repository = repository();
     put(&repository, &file_object(&file("c"))).await;
     prune(&repository, keep(1, 0, 0)).await;
-    write_backup(&repository, REAL, 1, &["a"]).await;
-    let newest = write_backup(&repository, REAL, 2, &["b"]).await;
+    write_backup(&repository, ORIGINAL_CLUSTER, 1, &["a"]).await;
+    let newest = write_backup(&repository, ORIGINAL_CLUSTER, 2, &["b"]).await;
     repository.delete(&manifest_object(&newest)).await.unwrap();
     assert_eq!(prune(&repository, keep(1, 0, 0)).await, [1, 2]);
     assert_eq!(list_files(&repository).await, ["a", "b", "c"]);
@@ -194,10 +194,10 @@ async fn partially_copied_repository_keeps_and_lists_all_backups() {
 #[tokio::test]
 async fn retention_is_per_cluster() {
     let repository = repository();
-    write_backup(&repository, REAL, 1, &["a"]).await;
-    write_backup(&repository, REAL, 2, &["b"]).await;
-    write_backup(&repository, COPY, 3, &[]).await;
-    let newest = write_backup(&repository, COPY, 4, &[]).await;
+    write_backup(&repository, ORIGINAL_CLUSTER, 1, &["a"]).await;
+    write_backup(&repository, ORIGINAL_CLUSTER, 2, &["b"]).await;
+    write_backup(&repository, CLONED_CLUSTER, 3, &[]).await;
+    let newest = write_backup(&repository, CLONED_CLUSTER, 4, &[]).await;
     let retention = Retention {
         last: 1,
         ..Retention::default()
@@ -209,9 +209,16 @@ async fn retention_is_per_cluster() {
     assert_eq!(list_files(&repository).await, ["a", "b"]);
     assert_eq!(repository.select(None, None).await.unwrap().len(), 2);
 
-    assert!(Plan::new(&repository, Scope::Cluster(COPY)).await.is_err());
-    write_backup(&repository, REAL, 5, &[]).await;
-    assert_eq!(prune(&repository, Scope::Cluster(COPY)).await, [1, 2, 5]);
+    assert!(
+        Plan::new(&repository, Scope::Cluster(CLONED_CLUSTER))
+            .await
+            .is_err()
+    );
+    write_backup(&repository, ORIGINAL_CLUSTER, 5, &[]).await;
+    assert_eq!(
+        prune(&repository, Scope::Cluster(CLONED_CLUSTER)).await,
+        [1, 2, 5]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,7 +260,7 @@ async fn only_init_creates_repository_and_open_survives_lost_config() {
     let location = path("backups");
     Repository::init(&location, key.clone()).await.unwrap();
     let repository = Repository::open(&location, key.clone()).await.unwrap();
-    write_backup(&repository, REAL, 1, &[]).await;
+    write_backup(&repository, ORIGINAL_CLUSTER, 1, &[]).await;
     for _ in 0..2 {
         assert!(Repository::open(&location, self::key()).await.is_err());
         assert!(Repository::init(&location, self::key()).await.is_err());
@@ -281,7 +288,7 @@ async fn prune_ignores_unrelated_files_in_shared_directory() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::File::create(path).unwrap();
     }
-    write_backup(&repository, REAL, 1, &[]).await;
+    write_backup(&repository, ORIGINAL_CLUSTER, 1, &[]).await;
     prune(&repository, keep(1, 0, 0)).await;
     for name in names {
         assert_eq!(
@@ -303,7 +310,9 @@ fn replay_rejects_invalid_lines() {
         r#"{"command":"block","account":"+4915100000001","peer":"+4915100000002"}"#,
     ] {
         assert!(
-            replay::Replay::default().add("list", invalid).is_err(),
+            audit_log_replay::Replay::default()
+                .add("list", invalid)
+                .is_err(),
             "{invalid}"
         );
     }

@@ -13,13 +13,13 @@ use prost::Message as _;
 use ring::digest::{Context, SHA256};
 use roost_admin_client::{Admin, AdminError, BackupChunks};
 use roost_base::auth::ClusterSecret;
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 use roost_client::Code;
 use roost_cluster::raft::ExportedRows;
 use roost_proto::admin::read_backup_request::Part;
 use roost_proto::admin::{BackupSnapshot, OwnedFile, ShardSnapshot};
 use roost_proto::storage::{BackupManifest, FileCopy, ListedFile, Media};
-use roost_state::storage::keys::{Home, Key};
+use roost_state::storage::keys::{Key, StatePrefix};
 use roost_state::storage::{Column, keys};
 use tokio::time::{Instant, sleep};
 
@@ -28,8 +28,8 @@ use super::read::{parts, verify_object};
 use super::repository::{BACKUPS, FILES, Repository, file_object, shard_object, unfinished_object};
 use super::{Lock, Name, PART_CONCURRENCY, Plan};
 
-/// Maximum number of attempts for the shard states, each with a new backup snapshot, and for each
-/// file.
+/// Maximum number of attempts to copy the shards (each attempt takes a new backup snapshot), and to
+/// copy each file.
 const ATTEMPTS_MAX: u32 = 5;
 
 /// Maximum time to keep retrying while the cluster is unavailable, for example because the node
@@ -40,7 +40,7 @@ const OUTAGE_MAX: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Number of unreadable files after which each remaining file gets only one attempt. Once this many
-/// in the cluster's bucket are unreadable, the rest of the bucket is skipped.
+/// files in the cluster's bucket are unreadable, the remaining files in that bucket are skipped.
 const MISSING_MAX: usize = 16;
 
 /// A completed backup that can be restored.
@@ -92,8 +92,8 @@ pub async fn write(
         repository,
         warn,
     };
-    let written = writer.write(&cluster_id, secret_file).await;
-    if written.is_err() {
+    let result = writer.write(&cluster_id, secret_file).await;
+    if result.is_err() {
         // Frees space in a full repository. If this also fails, the next command cleans up.
         let cleanup = async {
             Plan::for_failed_runs(repository)
@@ -103,19 +103,25 @@ pub async fn write(
         };
         drop(cleanup.await);
     }
-    written
+    result
 }
 
 impl Writer<'_> {
     async fn write(&self, cluster_id: &str, secret_file: &Path) -> Result<CompletedBackup> {
         let repository = self.repository;
-        let previous = repository.list_backups().await?;
-        let sequence = previous
+        let previous_backups = repository.list_backups().await?;
+        let sequence = previous_backups
             .last()
-            .map_or(1, |last| last.sequence.saturating_add(1));
-        let (last, mismatch) = match latest_manifest(repository, previous, cluster_id).await? {
-            Some(last) => (
-                last,
+            .map_or(1, |last_manifest| last_manifest.sequence.saturating_add(1));
+        let (last_manifest, mismatch_message) = match latest_manifest(
+            repository,
+            previous_backups,
+            cluster_id,
+        )
+        .await?
+        {
+            Some(last_manifest) => (
+                last_manifest,
                 "this repository contains backups of an unrelated cluster; restore one of them, \
                  or create another repository",
             ),
@@ -124,28 +130,28 @@ impl Writer<'_> {
                 "the file next to the admin token contains the secret of another cluster",
             ),
         };
-        let states = async || {
+        let copy_snapshot = async || {
             repository.progress.start("copying shards", None);
             let snapshot = self.admin.begin_backup().await?;
             ensure!(
-                snapshot.fingerprint == ClusterSecret::new(&last.secret).fingerprint(),
-                mismatch
+                snapshot.fingerprint == ClusterSecret::new(&last_manifest.secret).fingerprint(),
+                mismatch_message
             );
             let name = Name::new(sequence, snapshot.time_ms, &snapshot.cluster_id);
             repository.mark_unfinished(&name).await?;
-            Ok((self.copy_states(&name, snapshot).await?, name))
+            Ok((self.copy_shards(&name, snapshot).await?, name))
         };
-        let (mut manifest, name) = self.with_retries(ATTEMPTS_MAX, states).await?;
-        manifest.secret = last.secret.clone();
-        self.verify_states(&name, &manifest).await?;
-        let new_file_bytes = self.copy_files(&mut manifest.files, &last).await?;
+        let (mut manifest, name) = self.with_retries(ATTEMPTS_MAX, copy_snapshot).await?;
+        manifest.secret = last_manifest.secret.clone();
+        self.verify_shards(&name, &manifest).await?;
+        let new_file_bytes = self.copy_files(&mut manifest.files, &last_manifest).await?;
         ensure_parts_exist(repository, &name, &manifest).await?;
         repository.write_manifest(&name, &manifest).await?;
         repository.read_manifest(&name).await?;
         repository.delete(&unfinished_object(&name)).await?;
         Ok(CompletedBackup {
             newly_missing: missing_files(&manifest)
-                .difference(&missing_files(&last))
+                .difference(&missing_files(&last_manifest))
                 .count(),
             name,
             manifest,
@@ -156,19 +162,19 @@ impl Writer<'_> {
     /// Runs `work` up to `attempts` times if a part is unreadable, and retries for [`OUTAGE_MAX`]
     /// if the cluster is unavailable.
     async fn with_retries<T>(&self, attempts: u32, work: impl AsyncFn() -> Result<T>) -> Result<T> {
-        let (mut unreadable, mut unavailable, mut outage_start) = (0, 0, None);
+        let (mut unreadable_count, mut unavailable_count, mut outage_start) = (0, 0, None);
         loop {
             let error = match work().await {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
             let may_retry = if matches!(error.downcast_ref(), Some(AdminError::Unavailable(_))) {
-                unavailable += 1;
+                unavailable_count += 1;
                 let start = outage_start.get_or_insert_with(Instant::now);
-                unavailable < ATTEMPTS_MAX || start.elapsed() < OUTAGE_MAX
+                unavailable_count < ATTEMPTS_MAX || start.elapsed() < OUTAGE_MAX
             } else {
-                unreadable += 1;
-                is_unreadable(&error) && unreadable < attempts
+                unreadable_count += 1;
+                is_unreadable(&error) && unreadable_count < attempts
             };
             if !may_retry {
                 return Err(error);
@@ -178,13 +184,13 @@ impl Writer<'_> {
         }
     }
 
-    /// Copies the shard states of a backup snapshot. The returned manifest lists the files that
-    /// they reference.
-    async fn copy_states(&self, name: &Name, snapshot: BackupSnapshot) -> Result<BackupManifest> {
+    /// Copies every shard of a backup snapshot. The returned manifest lists the files that the
+    /// shards reference.
+    async fn copy_shards(&self, name: &Name, snapshot: BackupSnapshot) -> Result<BackupManifest> {
         let (files, shards) = (RefCell::new(Vec::new()), 0..snapshot.nodes.len() as u32);
         let copies = shards
             .clone()
-            .map(|shard| self.copy_state(name, &snapshot, shard, &files));
+            .map(|shard| self.copy_shard(name, &snapshot, shard, &files));
         let shard_bytes = stream::iter(copies)
             .buffered(PART_CONCURRENCY)
             .try_collect()
@@ -207,7 +213,7 @@ impl Writer<'_> {
         })
     }
 
-    async fn copy_state(
+    async fn copy_shard(
         &self,
         name: &Name,
         snapshot: &BackupSnapshot,
@@ -233,13 +239,14 @@ impl Writer<'_> {
             .await
     }
 
-    async fn verify_states(&self, name: &Name, manifest: &BackupManifest) -> Result<()> {
+    async fn verify_shards(&self, name: &Name, manifest: &BackupManifest) -> Result<()> {
         let bytes = manifest.shard_bytes.iter().sum();
         self.repository
             .progress
             .start("verifying shards", Some(bytes));
-        let states = parts(name, manifest).take(manifest.shard_bytes.len());
-        let checks = states.map(|(object, bytes)| verify_object(self.repository, object, bytes));
+        let shard_parts = parts(name, manifest).take(manifest.shard_bytes.len());
+        let checks =
+            shard_parts.map(|(object, bytes)| verify_object(self.repository, object, bytes));
         stream::iter(checks)
             .buffered(PART_CONCURRENCY)
             .try_collect()
@@ -248,27 +255,33 @@ impl Writer<'_> {
 
     /// Copies the files that are missing or corrupt in the repository, and returns their total size
     /// in bytes. Marks the files that cannot be copied.
-    async fn copy_files(&self, files: &mut [ListedFile], last: &BackupManifest) -> Result<u64> {
+    async fn copy_files(
+        &self,
+        files: &mut [ListedFile],
+        last_manifest: &BackupManifest,
+    ) -> Result<u64> {
         let repository = self.repository;
-        let (existing, lost) = (repository.list(FILES).await?, missing_files(last));
+        let (existing_files, lost_files) =
+            (repository.list(FILES).await?, missing_files(last_manifest));
         // A new file is written and then read back.
-        let passes = |file: &ListedFile| 2 - u64::from(existing.contains_key(&file_object(file)));
+        let passes =
+            |file: &ListedFile| 2 - u64::from(existing_files.contains_key(&file_object(file)));
         let total = files.iter().map(|file| file.size * passes(file)).sum();
         repository
             .progress
             .start("copying and verifying files", Some(total));
-        // Permanently lost files go last, so that they cannot cause others to be skipped.
-        files.sort_by_cached_key(|file| lost.contains(&file_object(file)));
-        let (bytes, missing, missing_in_bucket) = (Cell::new(0), Cell::new(0), Cell::new(0));
+        // Permanently lost files go last, so that they cannot cause other files to be skipped.
+        files.sort_by_cached_key(|file| lost_files.contains(&file_object(file)));
+        let (bytes, missing_count, missing_in_bucket) = (Cell::new(0), Cell::new(0), Cell::new(0));
         let copies = files.iter_mut().map(async |file| {
             let object = file_object(file);
-            if existing.contains_key(&object)
+            if existing_files.contains_key(&object)
                 && none_if_corrupt(verify_object(repository, object.clone(), file.size).await)?
                     .is_some()
             {
                 return Ok(());
             }
-            let is_likely_lost = lost.contains(&object) || missing.get() >= MISSING_MAX;
+            let is_likely_lost = lost_files.contains(&object) || missing_count.get() >= MISSING_MAX;
             let attempts = if is_likely_lost { 1 } else { ATTEMPTS_MAX };
             let copy = if file.is_in_bucket && missing_in_bucket.get() >= MISSING_MAX {
                 FileCopy::Missing
@@ -278,7 +291,7 @@ impl Writer<'_> {
             match copy {
                 FileCopy::Stored => bytes.update(|bytes| bytes + file.size),
                 FileCopy::Missing => {
-                    missing.update(|files| files + 1);
+                    missing_count.update(|files| files + 1);
                     missing_in_bucket.update(|files| files + usize::from(file.is_in_bucket));
                 }
                 FileCopy::Released => {}
@@ -360,10 +373,10 @@ fn rejection_code(error: &anyhow::Error) -> Option<Code> {
     }
 }
 
-/// Returns a file's state in the backup after the final attempt. An unavailable cluster implies
-/// nothing about the file, so it fails the backup.
-fn classify(copied: Result<()>) -> Result<FileCopy> {
-    match copied {
+/// Returns a file's state in the backup after the final attempt. If the cluster is unavailable, the
+/// file's state is unknown, so the backup fails.
+fn classify(result: Result<()>) -> Result<FileCopy> {
+    match result {
         Ok(()) => Ok(FileCopy::Stored),
         Err(error) if rejection_code(&error) == Some(Code::NotFound) => Ok(FileCopy::Released),
         Err(error) if is_unreadable(&error) => Ok(FileCopy::Missing),
@@ -387,11 +400,14 @@ fn inspect_chunks(
 /// restore.
 fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> Result<()> {
     /// An arbitrary value, needed only to form complete keys.
-    const HOME: Home = Home {
+    const STATE_PREFIX: StatePrefix = StatePrefix {
         replica: ReplicaId(0),
         generation: 0,
     };
-    let (prefix, first) = (keys::home_range(HOME).start, keys::media(HOME, None).start);
+    let (prefix, first) = (
+        keys::generation_range(STATE_PREFIX).start,
+        keys::media(STATE_PREFIX, None).start,
+    );
     let rows = chunk.rows.into_iter();
     for (key, payload) in rows.filter(|(key, _)| key.starts_with(&first[prefix.len()..])) {
         let (key, row) = (

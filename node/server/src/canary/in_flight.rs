@@ -70,7 +70,7 @@ impl InFlightTracker {
         let index = self.messages.iter().position(|message| message.id == id)?;
         let sent_at = self.messages[index].sent_at;
         let mut lost = 0;
-        let later = self.messages.split_off(index + 1);
+        let later_messages = self.messages.split_off(index + 1);
         self.messages.pop_back();
         self.messages.retain_mut(|message| match message.state {
             MessageState::Accepted => {
@@ -82,14 +82,14 @@ impl InFlightTracker {
                 true
             }
         });
-        self.messages.extend(later);
+        self.messages.extend(later_messages);
         Some(Arrival { sent_at, lost })
     }
 
     /// Returns the send time of the oldest message that may still arrive.
     pub(super) fn oldest_sent_at(&self) -> Option<Instant> {
-        let mut waiting = self.messages.iter();
-        let oldest = waiting.find(|message| message.state != MessageState::Overtaken)?;
+        let mut messages = self.messages.iter();
+        let oldest = messages.find(|message| message.state != MessageState::Overtaken)?;
         Some(oldest.sent_at)
     }
 }

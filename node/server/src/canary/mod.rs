@@ -20,13 +20,13 @@ use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use in_flight::InFlightTracker;
 use roost_admin_client::{Admin, AdminError};
+use roost_base::ids::{CANARY_PREFIX, ShardId};
 use roost_base::metrics;
-use roost_base::types::{CANARY_PREFIX, ShardId};
 use roost_client::{
     AttachOptions, Client, Code, Credentials, Incoming, Options, SendOptions, Trust,
 };
 use roost_cluster::context::NodeContext;
-use roost_cluster::tls::public::Certificate;
+use roost_cluster::tls::public_certificate::Certificate;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 const DEVICE: &str = "canary";
@@ -154,7 +154,7 @@ impl Canary {
                         }
                         Incoming::Copy(_) | Incoming::Notice(_) => {}
                         // The message expired, or a clone of this node received it. The state of
-                        // the in-flight messages is unknown, so discard them.
+                        // the in-flight messages is unknown, so stop tracking them.
                         Incoming::Skipped { .. } | Incoming::Missing { .. } => {
                             tracker = InFlightTracker::default();
                         }
@@ -172,8 +172,8 @@ impl Canary {
     /// Returns an account name that maps to this shard.
     fn user_for_shard(&self, shard: ShardId) -> String {
         let mut names = (0_u64..).map(|number| format!("{}-{number}", self.name));
-        let found = names.find(|name| ShardId::of_str(name, self.shards) == shard);
-        found.expect("the hash reaches every shard")
+        let account_name = names.find(|name| ShardId::of_str(name, self.shards) == shard);
+        account_name.expect("the hash reaches every shard")
     }
 
     /// Registers a device for this account, creating the account if necessary, and returns the
@@ -182,13 +182,13 @@ impl Canary {
     async fn register_device(&self, admin: &Admin, user: &str) -> anyhow::Result<Options> {
         match admin.remove_device(user, DEVICE).await {
             Err(AdminError::Rejected(rejection)) if rejection.code == Code::NotFound => {}
-            removed => removed?,
+            result => result?,
         }
         let key = Credentials::generate_key();
-        let added = admin.add_device(user, DEVICE, key.clone()).await?;
+        let response = admin.add_device(user, DEVICE, key.clone()).await?;
         let credentials = Credentials {
             user: user.to_owned(),
-            device: added.device,
+            device: response.device,
             device_name: DEVICE.to_owned(),
             key,
         };

@@ -60,7 +60,7 @@ impl AccountsService {
     }
 
     /// Authenticates the calling device for a call that manages its account.
-    async fn authenticate_manager<T>(
+    async fn authenticate_for_management<T>(
         &self,
         request: Request<T>,
     ) -> Result<(&accounts::Accounts, Identity, T), Status> {
@@ -93,8 +93,8 @@ impl Accounts for AccountsService {
         request: Request<RequestPinRequest>,
     ) -> Result<Response<RequestPinResponse>, Status> {
         let (connection, accounts) = self.begin_call(&request)?;
-        let requested = accounts.request_pin(&connection, request.into_inner());
-        to_response(requested.await)
+        let call = accounts.request_pin(&connection, request.into_inner());
+        to_response(call.await)
     }
 
     async fn verify_pin(
@@ -102,8 +102,8 @@ impl Accounts for AccountsService {
         request: Request<VerifyPinRequest>,
     ) -> Result<Response<Registration>, Status> {
         let (connection, accounts) = self.begin_call(&request)?;
-        let registered = accounts.verify_pin(&connection, request.into_inner());
-        to_response(registered.await)
+        let call = accounts.verify_pin(&connection, request.into_inner());
+        to_response(call.await)
     }
 
     async fn link_device(
@@ -111,8 +111,8 @@ impl Accounts for AccountsService {
         request: Request<LinkDeviceRequest>,
     ) -> Result<Response<Registration>, Status> {
         let (connection, accounts) = self.begin_call(&request)?;
-        let linked = accounts.link_device(&connection, request.into_inner());
-        to_response(linked.await)
+        let call = accounts.link_device(&connection, request.into_inner());
+        to_response(call.await)
     }
 
     async fn token_login(
@@ -127,7 +127,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<CreateLinkCodeRequest>,
     ) -> Result<Response<LinkCode>, Status> {
-        let (accounts, caller, _) = self.authenticate_manager(request).await?;
+        let (accounts, caller, _) = self.authenticate_for_management(request).await?;
         to_response(accounts.create_link_code(&caller).await)
     }
 
@@ -135,7 +135,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<AddPasswordDeviceRequest>,
     ) -> Result<Response<PasswordDevice>, Status> {
-        let (accounts, caller, request) = self.authenticate_manager(request).await?;
+        let (accounts, caller, request) = self.authenticate_for_management(request).await?;
         to_response(accounts.add_password_device(&caller, request).await)
     }
 
@@ -160,18 +160,18 @@ impl Accounts for AccountsService {
         &self,
         request: Request<RenameDeviceRequest>,
     ) -> Result<Response<RenameDeviceResponse>, Status> {
-        let (accounts, caller, request) = self.authenticate_manager(request).await?;
-        let renamed = accounts.rename_device(&caller, request).await;
-        to_response(renamed.map(|()| RenameDeviceResponse {}))
+        let (accounts, caller, request) = self.authenticate_for_management(request).await?;
+        let result = accounts.rename_device(&caller, request).await;
+        to_response(result.map(|()| RenameDeviceResponse {}))
     }
 
     async fn remove_device(
         &self,
         request: Request<RemoveDeviceRequest>,
     ) -> Result<Response<RemoveDeviceResponse>, Status> {
-        let (accounts, caller, request) = self.authenticate_manager(request).await?;
-        let removed = accounts.remove_device(&caller, request).await;
-        to_response(removed.map(|()| RemoveDeviceResponse {}))
+        let (accounts, caller, request) = self.authenticate_for_management(request).await?;
+        let result = accounts.remove_device(&caller, request).await;
+        to_response(result.map(|()| RemoveDeviceResponse {}))
     }
 
     async fn set_blocked(
@@ -263,8 +263,8 @@ impl Accounts for AccountsService {
         request: Request<ChangeGroupRequest>,
     ) -> Result<Response<ChangeGroupResponse>, Status> {
         let (accounts, caller, request) = self.authenticate(request).await?;
-        let changed = accounts.change_group(&caller, request).await;
-        to_response(changed.map(|()| ChangeGroupResponse {}))
+        let result = accounts.change_group(&caller, request).await;
+        to_response(result.map(|()| ChangeGroupResponse {}))
     }
 
     async fn create_group_invite(
@@ -311,7 +311,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<SetRegistrationLockRequest>,
     ) -> Result<Response<SetRegistrationLockResponse>, Status> {
-        let (accounts, caller, request) = self.authenticate_manager(request).await?;
+        let (accounts, caller, request) = self.authenticate_for_management(request).await?;
         let result = accounts.set_registration_lock(&caller, request).await;
         to_response(result.map(|()| SetRegistrationLockResponse {}))
     }
@@ -320,9 +320,9 @@ impl Accounts for AccountsService {
         &self,
         request: Request<DeleteAccountRequest>,
     ) -> Result<Response<DeleteAccountResponse>, Status> {
-        let (accounts, caller, request) = self.authenticate_manager(request).await?;
-        let deleted = accounts.delete_account(&caller, request).await;
-        to_response(deleted.map(|()| DeleteAccountResponse {}))
+        let (accounts, caller, request) = self.authenticate_for_management(request).await?;
+        let result = accounts.delete_account(&caller, request).await;
+        to_response(result.map(|()| DeleteAccountResponse {}))
     }
 }
 

@@ -36,25 +36,26 @@ pub(crate) async fn serve(
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .max_concurrent_streams(STREAMS_MAX)
-        // The table compresses the headers of later calls, but a session is a single call.
+        // Disable the header table: it only compresses the headers of later calls, and a session is
+        // a single call.
         .header_table_size(0);
     let stopped = stopping.child_token();
     let http2 = Http2Server::new(http2, routes, tls, stopping);
     let connections = TaskTracker::new();
     let (tasks, stop) = (connections.clone(), stopped.clone());
-    let accepting = async move {
+    let accept_loop = async move {
         let serve = move |stream, permit| http2.clone().serve_connection(stream, permit);
         listener.accept(tasks, stop, serve).await;
     };
     // Also stop accepting if this future is dropped, because a runtime waits for its blocking
     // threads on shutdown.
-    let _accepting = stopped.drop_guard();
-    // Connection buffers are allocated on this thread. It allocates little else, so the buffers are
-    // in fresh memory, where only written pages become resident. Memory that other tasks have used
-    // and freed would be fully resident.
+    let _stop_guard = stopped.drop_guard();
+    // Accept on a dedicated thread, which allocates the connection buffers and little else. The
+    // buffers therefore land in fresh memory, where pages become resident only when written. Memory
+    // that other tasks have used and freed would already be fully resident.
     let runtime = Handle::current();
-    let accepting = tokio::task::spawn_blocking(move || runtime.block_on(accepting));
-    if let Err(error) = accepting.await {
+    let accept_loop = tokio::task::spawn_blocking(move || runtime.block_on(accept_loop));
+    if let Err(error) = accept_loop.await {
         tracing::error!(%error, "the node stopped accepting clients");
     }
     connections.close();
@@ -99,23 +100,24 @@ mod tests {
             Ok(request)
         };
         let routes = Routes::new(InterceptedService::new(health, log_in));
-        let serving = tokio::spawn(serve(listener, routes, None, stopping.clone()));
+        let server_task = tokio::spawn(serve(listener, routes, None, stopping.clone()));
 
         let channel = Endpoint::from_shared(server).unwrap().connect().await;
         let mut client = HealthClient::new(channel.unwrap());
-        let mut open = Vec::new();
+        let mut open_calls = Vec::new();
         for expected in [UNAUTHENTICATED_REQUESTS_MAX, REQUESTS_MAX] {
             for _ in 0..CALLS {
                 let call = client.watch(HealthCheckRequest::default());
-                open.extend(
+                open_calls.extend(
                     timeout(STEP_TIMEOUT, call)
                         .await
                         .expect("the call must not block"),
                 );
             }
-            assert_eq!(open.len(), expected as usize);
-            open.clear();
-            // A call that has just finished still counts until the node has observed its end.
+            assert_eq!(open_calls.len(), expected as usize);
+            open_calls.clear();
+            // Retry, because a call that has just finished counts toward the limit until the node
+            // notices that it has ended.
             let log_in = async || {
                 let mut request = tonic::Request::new(HealthCheckRequest::default());
                 request
@@ -125,9 +127,9 @@ mod tests {
             };
             while log_in().await.is_err() {}
         }
-        drop((open, client));
+        drop((open_calls, client));
         stopping.cancel();
-        timeout(STEP_TIMEOUT, serving)
+        timeout(STEP_TIMEOUT, server_task)
             .await
             .expect("the listener must stop")
             .unwrap();

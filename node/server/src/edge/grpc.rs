@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use roost_base::telemetry::Throttle;
+use roost_base::logging::Throttle;
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_messaging::service_handle::ServiceHandle;

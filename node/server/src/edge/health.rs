@@ -26,7 +26,7 @@ use tonic::service::Routes;
 
 /// A handle to the bound port and its thread.
 pub(crate) struct HealthPort {
-    start: oneshot::Sender<(Router, CancellationToken)>,
+    start_tx: oneshot::Sender<(Router, CancellationToken)>,
 }
 
 impl HealthPort {
@@ -37,7 +37,7 @@ impl HealthPort {
     pub(crate) fn bind(
         bind: impl FnOnce() -> anyhow::Result<Listener> + Send + 'static,
     ) -> anyhow::Result<Self> {
-        let (start, started) = oneshot::channel();
+        let (start_tx, start_rx) = oneshot::channel();
         let (bind_tx, bind_rx) = mpsc::channel();
         // The socket belongs to the runtime in which it is bound.
         let run = async move {
@@ -46,7 +46,7 @@ impl HealthPort {
                 Err(error) => return drop(bind_tx.send(Err(error))),
             };
             drop(bind_tx.send(Ok(())));
-            if let Ok((routes, stopping)) = started.await {
+            if let Ok((routes, stopping)) = start_rx.await {
                 serve(listener, routes, stopping).await;
             }
         };
@@ -60,16 +60,16 @@ impl HealthPort {
         bind_rx
             .recv()
             .context("the health port's thread exited")??;
-        Ok(Self { start })
+        Ok(Self { start_tx })
     }
 
     /// Serves requests until `stopping` is cancelled. Must be called from the node's runtime.
     pub(crate) fn serve(self, services: Arc<ServiceHandle>, stopping: CancellationToken) {
-        drop(self.start.send((routes(services), stopping)));
+        drop(self.start_tx.send((routes(services), stopping)));
     }
 }
 
-/// The handlers' access to the node.
+/// Shared state that gives the handlers access to the node.
 #[derive(Clone)]
 struct ProbeState {
     services: Arc<ServiceHandle>,
@@ -141,10 +141,10 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
     let stopped = stopping.clone();
     let serve = move |stream, permit| {
         let requests = request_service(routes.clone(), permit, None);
-        let serving = http1.serve_connection(TokioIo::new(stream), requests);
+        let connection = http1.serve_connection(TokioIo::new(stream), requests);
         let stopping = stopping.clone();
         async move {
-            if let Some(Err(error)) = stopping.run_until_cancelled(serving).await {
+            if let Some(Err(error)) = stopping.run_until_cancelled(connection).await {
                 tracing::debug!(%error, "connection failed");
             }
         }

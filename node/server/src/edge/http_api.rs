@@ -12,7 +12,7 @@ use axum::response::IntoResponse;
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
 use roost_base::app_ids;
-use roost_base::types::{UserId, validate_message_id};
+use roost_base::ids::{UserId, validate_message_id};
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_messaging::accounts::Identity;
@@ -165,7 +165,7 @@ async fn put_group(
     let group = app_ids::group(&id.map_err(invalid)?).map_err(invalid)?;
     let GroupChange { name, add, remove } = read_json(body).await?;
     let users = |addresses: Vec<String>| {
-        let users = addresses.iter().map(|it| app_ids::parse(it));
+        let users = addresses.iter().map(|member| app_ids::parse(member));
         let users = users.map(|user| user.map(|user| user.to_string()));
         users.collect::<Result<_, _>>().map_err(invalid)
     };
@@ -178,7 +178,10 @@ async fn put_group(
     let accounts = &caller.sessions.accounts;
     let not_added = accounts.manage_group(&identity, &group, edit).await?;
     let mut response = account_json(&group);
-    response["not_added"] = not_added.iter().map(|it| app_ids::address(it)).collect();
+    response["not_added"] = not_added
+        .iter()
+        .map(|member| app_ids::address(member))
+        .collect();
     Ok(response)
 }
 

@@ -28,7 +28,7 @@ pub(super) fn sessions(services: &ServiceHandle) -> Result<&Arc<Sessions>, HttpE
 }
 
 fn not_ready() -> HttpError {
-    let reason = "the node waits for its cluster";
+    let reason = "the node is waiting for its cluster";
     HttpError(client_errors::retryable(Code::Unavailable, reason, 0))
 }
 

@@ -36,7 +36,7 @@ const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
 const UPLOAD_LENGTH: HeaderName = HeaderName::from_static("upload-length");
 const METHOD_OVERRIDE: HeaderName = HeaderName::from_static("x-http-method-override");
 const UPLOAD_METADATA: HeaderName = HeaderName::from_static("upload-metadata");
-const OFFSET_STREAM: &str = "application/offset+octet-stream";
+const UPLOAD_CONTENT_TYPE: &str = "application/offset+octet-stream";
 
 /// Number of upload bytes buffered before they are sent to the nodes.
 const UPLOAD_BUFFER_BYTES: usize = BLOCK_BYTES / 2;
@@ -95,9 +95,9 @@ impl Link {
             self.until_ms,
             &self.proof[..],
         );
-        let found = media.resolve_link(purpose, parts).await?;
+        let file_and_owner = media.resolve_link(purpose, parts).await?;
         connection.record_login();
-        Ok(found)
+        Ok(file_and_owner)
     }
 }
 
@@ -188,13 +188,13 @@ async fn create(
     let field = |name| upload_metadata.get(name).cloned().unwrap_or_default();
     let digest =
         hex::decode(field("sha256")).map_err(|_| invalid("sha256 is not valid hexadecimal"))?;
-    let new = NewFile {
+    let new_file = NewFile {
         size,
         media_type: field("filetype"),
         reader: field("to"),
         digest: digest.into(),
     };
-    let id = media.begin_upload(&caller, new).await?;
+    let id = media.begin_upload(&caller, new_file).await?;
     let location = format!("{base_path}/media/{}/{id}", caller.user);
     let headers = [
         (header::LOCATION, location),
@@ -221,8 +221,8 @@ async fn upload_status(
     Ok((StatusCode::OK, headers))
 }
 
-/// Appends to an upload. The response to the final bytes means that the file is on disk on a
-/// majority of replicas.
+/// Appends to an upload. The request that completes the upload gets its response only once the file
+/// is on disk on a majority of replicas.
 async fn append(
     State(services): AppState,
     Extension(connection): Extension<Connection>,
@@ -231,20 +231,24 @@ async fn append(
     body: Body,
 ) -> Result<Response, HttpError> {
     let (caller, media) = authenticate(&services, &connection, &headers).await?;
-    let kind = headers.get(header::CONTENT_TYPE);
-    if kind.is_none_or(|kind| kind != OFFSET_STREAM) {
+    let content_type = headers.get(header::CONTENT_TYPE);
+    if content_type.is_none_or(|content_type| content_type != UPLOAD_CONTENT_TYPE) {
         return Ok(StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response());
     }
     let file = media.find(&caller, &owner, &id).await?;
     if caller.user.as_str() != owner || file.row.is_complete {
         return Ok(StatusCode::FORBIDDEN.into_response());
     }
-    let stored = media.stored_bytes(&file).await?;
-    if parse_number_header(&headers, &UPLOAD_OFFSET) != Some(stored) {
-        return Ok((StatusCode::CONFLICT, [(UPLOAD_OFFSET, stored.to_string())]).into_response());
+    let stored_bytes = media.stored_bytes(&file).await?;
+    if parse_number_header(&headers, &UPLOAD_OFFSET) != Some(stored_bytes) {
+        return Ok((
+            StatusCode::CONFLICT,
+            [(UPLOAD_OFFSET, stored_bytes.to_string())],
+        )
+            .into_response());
     }
     let _transfer = media.start_transfer(caller.user.to_string(), &connection)?;
-    let mut writer = media.write(caller, file, stored);
+    let mut writer = media.write(caller, file, stored_bytes);
     store_body(&mut writer, body).await?;
     let offset = writer.offset;
     if writer.is_complete() {
@@ -313,7 +317,7 @@ async fn delete_file(
     Ok((StatusCode::NO_CONTENT, [(TUS_RESUMABLE, TUS_VERSION)]).into_response())
 }
 
-/// Records that the device has downloaded the file or does not want it.
+/// Records that the device has downloaded the file or no longer needs it.
 async fn release(
     State(services): AppState,
     Extension(connection): Extension<Connection>,
@@ -361,7 +365,7 @@ async fn file_response(
         return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
     }
     let range = header_value(header::RANGE)
-        .filter(|_| header_value(header::IF_RANGE).is_none_or(|it| it == etag));
+        .filter(|_| header_value(header::IF_RANGE).is_none_or(|if_range| if_range == etag));
     let (status, range) = match range.and_then(|range| parse_range(range, size)) {
         None => (StatusCode::OK, 0..size),
         Some(range) if range.is_empty() => {
@@ -394,19 +398,19 @@ async fn file_response(
 
 /// Returns a media type that is safe to serve to a browser. Links share the web app's origin, where
 /// user-supplied scripts must not run.
-fn safe_content_type(declared: &str) -> &str {
-    // A browser would parse another type after a comma.
+fn safe_content_type(declared_type: &str) -> &str {
+    // A browser would treat the text after a comma as a second media type.
     let is_safe = |kind: &&str| {
         let mut prefixes = ["image/", "audio/", "video/"].iter();
         prefixes.any(|prefix| kind.starts_with(prefix)) && !kind.contains(',')
     };
-    Some(declared)
+    Some(declared_type)
         .filter(is_safe)
         .unwrap_or("application/octet-stream")
 }
 
-/// Streams the bytes of this range, block by block. The first block is read up front, so that an
-/// error can still be returned as the response.
+/// Streams the bytes of this range, block by block. The first block is read up front, so that a
+/// read failure can still be returned as an HTTP error.
 async fn stream_range(
     media: &Arc<Media>,
     file: File,

@@ -28,8 +28,8 @@ pub(super) fn mount(routes: Router, base_path: String) -> Router {
             .path_and_query()
             .and_then(|target| target.as_str().strip_prefix(&base_path));
         let rest = rest.filter(|rest| rest.starts_with('/'));
-        if let Some(stripped) = rest.and_then(|rest| rest.parse().ok()) {
-            *request.uri_mut() = stripped;
+        if let Some(stripped_uri) = rest.and_then(|rest| rest.parse().ok()) {
+            *request.uri_mut() = stripped_uri;
         }
         async move {
             match redirect {
@@ -92,7 +92,7 @@ mod tests {
             let request = Request::get(target).body(Body::empty()).unwrap();
             routes.call(request).await.unwrap()
         };
-        for (target, routed) in [
+        for (target, expected_uri) in [
             ("/chat/", "/"),
             ("/chat/session?a=b", "/session?a=b"),
             ("/chat/chat.json", "/chat.json"),
@@ -100,7 +100,7 @@ mod tests {
             ("/session", "/session"),
         ] {
             let body = to_bytes(get(target).await.into_body(), usize::MAX).await;
-            assert_eq!(body.unwrap(), routed);
+            assert_eq!(body.unwrap(), expected_uri);
         }
         assert_eq!(
             get("/chat?a=b").await.headers()[header::LOCATION],

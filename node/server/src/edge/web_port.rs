@@ -74,7 +74,7 @@ struct WebState {
 #[derive(Clone, Default)]
 struct Sockets {
     closed: CancellationToken,
-    open: TaskTracker,
+    tracker: TaskTracker,
     /// The client that upgraded the connection. A proxy may have used the connection for other
     /// clients earlier.
     client: Arc<OnceLock<Connection>>,
@@ -84,7 +84,7 @@ impl Sockets {
     /// Registers a WebSocket for `client`. It counts as open until the token is dropped.
     fn register(&self, client: &Connection) -> TaskTrackerToken {
         self.client.get_or_init(|| client.clone());
-        self.open.token()
+        self.tracker.token()
     }
 
     /// Wraps `stream` to close the WebSockets of a client that sends too many bytes before login. A
@@ -134,8 +134,9 @@ pub(crate) async fn serve(
     let stopped = stopping.clone();
     let serve = move |stream, permit| {
         let (routes, tls, stopping) = (routes.clone(), tls.clone(), stopping.clone());
-        // Boxed because the cancellable future would otherwise reserve space for it twice.
-        let serving = Box::pin(async move {
+        // Boxed, because the cancellation wrapper would otherwise reserve space for this future
+        // twice.
+        let connection_task = Box::pin(async move {
             match tls {
                 None => serve_connection(stream, permit, routes).await,
                 Some(tls) => match tls.accept(stream).await {
@@ -145,7 +146,7 @@ pub(crate) async fn serve(
             }
         });
         async move {
-            stopping.run_until_cancelled(serving).await;
+            stopping.run_until_cancelled(connection_task).await;
         }
     };
     listener.accept(connections.clone(), stopped, serve).await;
@@ -169,13 +170,13 @@ where
     });
     let mut http1 = Builder::new();
     http1.timer(TokioTimer::new()).max_buf_size(HEAD_BYTES_MAX);
-    let serving = http1.serve_connection(TokioIo::new(stream), requests);
-    if let Err(error) = serving.with_upgrades().await {
+    let connection = http1.serve_connection(TokioIo::new(stream), requests);
+    if let Err(error) = connection.with_upgrades().await {
         tracing::debug!(%error, "connection failed");
     }
     // A WebSocket outlives the last HTTP response.
-    sockets.open.close();
-    sockets.open.wait().await;
+    sockets.tracker.close();
+    sockets.tracker.wait().await;
 }
 
 fn routes(web: WebState) -> Router {
@@ -273,8 +274,8 @@ fn with_security_headers(services: &ServiceHandle, mut response: Response) -> Re
 }
 
 /// Lets browsers cache files that have a content hash in their name. All other files must be
-/// revalidated, and not by modification time, because an older build has older files. The web app's
-/// service worker caches each build as a unit.
+/// revalidated. Modification times are ignored, because the files of an older build would appear
+/// unmodified. The web app's service worker caches each build as a unit.
 async fn set_cache_control(mut request: Request, next: middleware::Next) -> Response {
     let name = request.uri().path().trim_end_matches(".js");
     let hash = name.rsplit_once('-').map_or("", |(_, hash)| hash);
@@ -322,8 +323,8 @@ async fn open_session(
     let token = sockets.register(&connection);
     Ok(
         with_limits(upgrade, bytes_max).on_upgrade(async move |socket| {
-            let serving = websocket::serve(socket, &sessions, connection, sockets.closed.clone());
-            sockets.closed.run_until_cancelled(serving).await;
+            let session = websocket::serve(socket, &sessions, connection, sockets.closed.clone());
+            sockets.closed.run_until_cancelled(session).await;
             drop(token);
         }),
     )
@@ -339,8 +340,8 @@ async fn open_xmpp(
     let upgrade = upgrade.protocols(["xmpp"]);
     let token = sockets.register(&connection);
     with_limits(upgrade, bytes_max).on_upgrade(async move |socket| {
-        let serving = web.xmpp.serve_websocket(socket, connection);
-        sockets.closed.run_until_cancelled(serving).await;
+        let session = web.xmpp.serve_websocket(socket, connection);
+        sockets.closed.run_until_cancelled(session).await;
         drop(token);
     })
 }
@@ -355,7 +356,7 @@ fn with_limits(upgrade: WebSocketUpgrade, bytes_max: usize) -> WebSocketUpgrade 
 }
 
 /// Link relation for the XMPP WebSocket (XEP-0156).
-const RELATION: &str = "urn:xmpp:alt-connections:websocket";
+const XMPP_LINK_RELATION: &str = "urn:xmpp:alt-connections:websocket";
 /// Clients on pages from any origin may fetch the host metadata.
 const ALLOW_ANY_ORIGIN: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
 
@@ -363,7 +364,7 @@ async fn host_meta(State(web): State<WebState>, headers: HeaderMap) -> impl Into
     let address = public_url::websocket_url(&web.services.context.config, &headers, XMPP_PATH);
     let text = format!(
         "<?xml version='1.0' encoding='utf-8'?>\n<XRD \
-         xmlns='http://docs.oasis-open.org/ns/xri/xrd-1.0'><Link rel='{RELATION}' \
+         xmlns='http://docs.oasis-open.org/ns/xri/xrd-1.0'><Link rel='{XMPP_LINK_RELATION}' \
          href='{address}'/></XRD>\n"
     );
     (
@@ -379,6 +380,6 @@ async fn host_meta_json(State(web): State<WebState>, headers: HeaderMap) -> impl
     let address = public_url::websocket_url(&web.services.context.config, &headers, XMPP_PATH);
     (
         [ALLOW_ANY_ORIGIN],
-        Json(json!({"links": [{"rel": RELATION, "href": address}]})),
+        Json(json!({"links": [{"rel": XMPP_LINK_RELATION, "href": address}]})),
     )
 }

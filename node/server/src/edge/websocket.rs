@@ -23,8 +23,9 @@ const HELLO_BYTES_MAX: usize = 4 * 1024;
 /// Allowance for a frame's fields other than its two bodies.
 const OVERHEAD_BYTES: usize = 64 * 1024;
 
-/// Returns the maximum size of a client frame. A larger frame closes the session, whereas a smaller
-/// one with an oversized body is only rejected. Each session can hold this much in its read buffer.
+/// Returns the maximum size of a client frame. A larger frame closes the session, whereas a frame
+/// within the limit that has an oversized body is merely rejected. Each session can hold this many
+/// bytes in its read buffer.
 pub(crate) fn frame_bytes_max(queue: &config::Queue) -> usize {
     queue.body_bytes_max as usize * 2 + OVERHEAD_BYTES
 }
@@ -75,8 +76,8 @@ pub(super) async fn serve(
                 Message::Ping(bytes::Bytes::new())
             }
         };
-        let sent = timeout(KEEP_ALIVE_TIMEOUT, sink.send(message)).await;
-        if !matches!(sent, Ok(Ok(()))) {
+        let send_result = timeout(KEEP_ALIVE_TIMEOUT, sink.send(message)).await;
+        if !matches!(send_result, Ok(Ok(()))) {
             return;
         }
     }

@@ -70,7 +70,8 @@ impl Core {
         })
     }
 
-    /// Rejects new sessions, transfers leaderships, and redirects existing sessions to other nodes.
+    /// Rejects new sessions, transfers leadership of all shards that this node leads, and redirects
+    /// existing sessions to other nodes.
     pub async fn drain(&self) {
         // Shards whose leader transfer does not finish in time elect a new leader shortly
         // afterward.
@@ -81,12 +82,12 @@ impl Core {
             )
         })
         .await;
-        // Close them concurrently, because each may wait for a sync.
+        // Close the replicas concurrently, because each may wait for a sync.
         let replicas = self.replicas.all();
-        let closed = replicas
+        let close_futures = replicas
             .iter()
             .map(|replica| self.replicas.close(replica.shard()));
-        futures::future::join_all(closed).await;
+        futures::future::join_all(close_futures).await;
         tracing::info!("drained");
     }
 }

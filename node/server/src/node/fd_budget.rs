@@ -3,7 +3,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Used if the process has no limit. This is the usual value of `fs.nr_open`.
+/// The limit assumed if the process has none. This is the usual value of `fs.nr_open`.
 const FALLBACK_LIMIT: usize = 1 << 20;
 
 /// Table files that the store keeps open.

@@ -16,7 +16,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 /// Interval between checks of the disk and the store.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of log purges within [`log_retention`](roost_base::config::Storage::log_retention).
-const LOG_PURGES_PER_AGE: u32 = 8;
+const LOG_PURGES_PER_RETENTION: u32 = 8;
 /// Number of purges of deleted rows within `storage.purge_deadline_ms`. A log may retain a message
 /// for a third of the deadline. The message may then just miss one purge, and the next purge may
 /// have to wait for a snapshot to finish.
@@ -32,8 +32,8 @@ pub(crate) fn start(replicas: &Arc<Replicas>) {
     context.spawn(purge_deleted_rows(Arc::clone(context)));
 }
 
-/// Runs metrics upkeep to limit its memory use, and records that the node's tasks are alive. Runs
-/// from process start, even while the node is waiting for its cluster.
+/// Periodically runs the metrics recorder's upkeep to limit its memory use, and records that the
+/// node's tasks are alive. Runs from process start, even while the node is waiting for its cluster.
 pub(crate) async fn run(context: Arc<NodeContext>, metrics: Exposition) {
     let mut tick = tokio::time::interval(UPKEEP_INTERVAL);
     loop {
@@ -57,16 +57,16 @@ async fn send_heartbeats(replicas: Arc<Replicas>) {
 async fn monitor_disk(replicas: Arc<Replicas>) {
     let context = &replicas.context;
     let mut tick = ticker(DISK_CHECK_INTERVAL);
-    let mut syncs = context.syncer.stats();
+    let mut previous_stats = context.syncer.stats();
     loop {
         tick.tick().await;
         match disk_space(&context.config.data_dir) {
             Ok(space) => record_disk_space(context, &space),
             Err(error) => tracing::warn!(%error, "failed to read the free disk space"),
         }
-        let now = context.syncer.stats();
-        record_sync_metrics(&syncs, &now);
-        syncs = now;
+        let current_stats = context.syncer.stats();
+        record_sync_metrics(&previous_stats, &current_stats);
+        previous_stats = current_stats;
         metrics::PENDING_SYNCS
             .handle()
             .set(context.syncer.pending_requests() as f64);
@@ -123,19 +123,21 @@ async fn record_store_metrics(store: Arc<dyn Store>) {
 }
 
 async fn purge_logs(replicas: Arc<Replicas>) {
-    let age = replicas.context.config.storage.log_retention();
-    let mut tick = ticker(age / LOG_PURGES_PER_AGE);
+    let retention = replicas.context.config.storage.log_retention();
+    let mut tick = ticker(retention / LOG_PURGES_PER_RETENTION);
     loop {
         tick.tick().await;
-        let all = replicas.all();
-        let lengths = all.iter().map(|replica| replica.group().log_bytes());
+        let all_replicas = replicas.all();
+        let lengths = all_replicas
+            .iter()
+            .map(|replica| replica.group().log_bytes());
         let bytes_max = replicas.context.settings().raft.log_bytes_max;
         let bytes = per_log_limit(lengths.collect(), bytes_max);
-        for replica in all {
+        for replica in all_replicas {
             if let Err(error) = replica
                 .group()
                 .enforce_retention(LogRetention {
-                    age_max: age,
+                    age_max: retention,
                     bytes_max: bytes,
                 })
                 .await
@@ -157,20 +159,20 @@ async fn purge_deleted_rows(context: Arc<NodeContext>) {
     loop {
         tick.tick().await;
         let store = Arc::clone(&context.store);
-        let started = std::time::Instant::now();
-        let purged = tokio::task::spawn_blocking(move || store.purge()).await;
-        metrics::PURGE_LATENCY.handle().record(started.elapsed());
-        match purged {
-            Ok(Ok(purged)) => {
+        let started_at = std::time::Instant::now();
+        let purge_result = tokio::task::spawn_blocking(move || store.purge()).await;
+        metrics::PURGE_LATENCY.handle().record(started_at.elapsed());
+        match purge_result {
+            Ok(Ok(purge_result)) => {
                 metrics::PURGED_RANGES
                     .handle()
-                    .increment(purged.ranges as u64);
+                    .increment(purge_result.ranges as u64);
                 metrics::REWRITTEN_BYTES
                     .handle()
-                    .increment(purged.rewritten_bytes);
+                    .increment(purge_result.rewritten_bytes);
                 metrics::PENDING_PURGE_RANGES
                     .handle()
-                    .set(purged.deferred as f64);
+                    .set(purge_result.deferred as f64);
             }
             Ok(Err(error)) => {
                 tracing::error!(%error, "failed to purge deleted rows from the store's files");
@@ -198,11 +200,11 @@ fn per_log_limit(mut lengths: Vec<u64>, total_max: u64) -> u64 {
     total_max
 }
 
-fn record_sync_metrics(before: &Stats, now: &Stats) {
-    let syncs = now.syncs - before.syncs;
+fn record_sync_metrics(previous: &Stats, current: &Stats) {
+    let syncs = current.syncs - previous.syncs;
     if syncs > 0 {
-        let callbacks_per_sync = (now.completed - before.completed) as f64 / syncs as f64;
-        // Record the last second's mean once per sync.
+        let callbacks_per_sync = (current.completed - previous.completed) as f64 / syncs as f64;
+        // Record one sample per sync, each with the mean over the last second.
         for _ in 0..syncs {
             metrics::SYNC_CALLBACKS.handle().record(callbacks_per_sync);
         }

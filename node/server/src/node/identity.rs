@@ -2,7 +2,7 @@
 //! store.
 //!
 //! The file is durable before any of the node's replicas votes or responds. A node that lost its
-//! store therefore knows that it had one: it rebuilds under the same node id, and never poses as a
+//! store can therefore detect the loss: it rebuilds under the same node id, and never poses as a
 //! new node or as its former replicas. If the file is absent, no replica in this data directory has
 //! responded to anything yet.
 
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_cluster::context::{NodeContext, Placement, system_wall_clock};
 use roost_cluster::rocks::crash_points;
 use roost_proto::storage::{IdentityFile, NodeIdentity};
@@ -32,16 +32,16 @@ const TEMP_FILE_NAME: &str = "identity.new";
 /// Fails on I/O errors.
 pub(crate) fn update_file(
     data_dir: &Path,
-    me: NodeId,
+    node_id: NodeId,
     cluster: &Placement,
     current: Option<IdentityFile>,
 ) -> anyhow::Result<IdentityFile> {
     let is_replaceable = |shard| {
         let replicas = cluster.replicas(shard);
-        keeps_majority(replicas, |(_, node)| *node == me)
+        keeps_majority(replicas, |(_, node)| *node == node_id)
     };
     let identity_file = IdentityFile {
-        node: me.to_string(),
+        node: node_id.to_string(),
         cluster_id: cluster.cluster_id.clone(),
         is_replaceable: cluster.all_shards().all(is_replaceable),
     };
@@ -53,14 +53,15 @@ pub(crate) fn update_file(
 
 /// Keeps the file up to date as the cluster changes.
 pub(crate) async fn keep_updated(context: Arc<NodeContext>) {
-    let (data_dir, me) = (context.config.data_dir.clone(), context.node_id);
+    let (data_dir, node_id) = (context.config.data_dir.clone(), context.node_id);
     let mut placements = context.placements.subscribe();
     let mut current = read(&data_dir).ok().flatten();
     loop {
         let (data_dir, previous) = (data_dir.clone(), current.clone());
         let cluster = Arc::clone(&placements.borrow_and_update());
-        let task =
-            tokio::task::spawn_blocking(move || update_file(&data_dir, me, &cluster, previous));
+        let task = tokio::task::spawn_blocking(move || {
+            update_file(&data_dir, node_id, &cluster, previous)
+        });
         match task.await {
             Ok(Ok(task)) => current = Some(task),
             Ok(Err(error)) => tracing::warn!(%error, "failed to update the identity file"),

@@ -1,5 +1,5 @@
-//! The node's listeners. They are bound before any other work and respond from the start, but serve
-//! only once the node belongs to a cluster.
+//! The node's listeners. They are bound before any other work and accept connections immediately,
+//! but serve requests only once the node belongs to a cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use roost_cluster::listener::{
 };
 use roost_cluster::peer::LinkLimits;
 use roost_cluster::peer::server::Server;
-use roost_cluster::tls::public::Certificate;
+use roost_cluster::tls::public_certificate::Certificate;
 use roost_messaging::media::{Bucket, Media};
 use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::HELLO_TIMEOUT;
@@ -81,11 +81,11 @@ impl Ports {
         let listen = &config.listen;
         let client = bind("client", listen.client, fd_budget.clients)?;
         // All client protocols share one file descriptor budget.
-        let (proxy, trusted) = (&config.proxy, config.proxy.trusted_networks()?);
+        let (proxy, trusted_networks) = (&config.proxy, config.proxy.trusted_networks()?);
         let bind_shared = |port, address, forwarding| {
             let listener = client.bind_another(address);
             let listener = listener.with_context(|| bind_error_message(port, address))?;
-            anyhow::Ok(listener.with_proxies(Proxies::new(&trusted, forwarding)))
+            anyhow::Ok(listener.with_proxies(Proxies::new(&trusted_networks, forwarding)))
         };
         let xmpps = config
             .xmpps()
@@ -102,7 +102,7 @@ impl Ports {
             xmpps: xmpps.transpose()?,
             local_client: local_connect_address(canary.as_ref().unwrap_or(&client).address()?),
             canary,
-            client: client.with_proxies(Proxies::new(&trusted, proxy.client)),
+            client: client.with_proxies(Proxies::new(&trusted_networks, proxy.client)),
             peer: bind("peer", listen.peer, fd_budget.peers)?,
             http: {
                 let (address, connections_max) = (listen.http, fd_budget.probes);
@@ -137,8 +137,8 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    /// Starts accepting connections on all ports. Until the node serves, only introductions are
-    /// handled, and all other requests fail as not ready. Client connections use TLS if
+    /// Starts accepting connections on all ports. Until the node starts serving, only introductions
+    /// are handled, and all other requests fail as not ready. Client connections use TLS if
     /// `certificate` is given.
     pub(crate) async fn start(
         ports: Ports,
@@ -303,11 +303,11 @@ fn mark_request_received(request: tonic::Request<()>) -> Result<tonic::Request<(
 /// Reports the node's readiness to the standard health service. The start of a shutdown is reported
 /// immediately.
 async fn follow_readiness(reporter: &HealthReporter, services: &ServiceHandle) {
-    let mut reported = None;
+    let mut last_reported = None;
     loop {
-        // Every report is sent to all watching clients, even if nothing has changed.
+        // Report only changes, because every report is sent to all watching clients.
         let ready = services.readiness().is_ok();
-        if reported.replace(ready) != Some(ready) {
+        if last_reported.replace(ready) != Some(ready) {
             report_readiness(reporter, ready).await;
         }
         // A phase change, such as the start of a drain, ends the wait early.

@@ -1,18 +1,18 @@
 //! Starts a node's components in dependency order and stops them in reverse order. [`run`]
 //! configures the process, opens the store, joins the cluster, serves and drains.
 
-mod admin_token;
+mod admin_secrets;
 mod bootstrap;
 mod core;
 mod fd_budget;
 mod housekeeping;
 mod identity;
 mod listeners;
-mod local_replicas;
 mod moves;
 mod preflight;
 mod rebuild;
 mod reload;
+mod replica_records;
 mod restore;
 mod shutdown;
 mod supervisor;
@@ -28,9 +28,9 @@ use fd_budget::FdBudget;
 use listeners::{Listeners, Ports};
 use preflight::Resources;
 use roost_base::config::Config;
+use roost_base::ids::NodeId;
 use roost_base::metrics::Exposition;
-use roost_base::types::NodeId;
-use roost_base::{failpoints, metrics, telemetry, versions};
+use roost_base::{failpoints, logging, metrics, versions};
 use roost_cluster::blobs::Blobs;
 use roost_cluster::context::{
     Health, JoinRequests, NodeContext, REQUEST_TIMEOUT, system_wall_clock,
@@ -161,8 +161,9 @@ fn spawn_job_workers(node: &Core, provider: Option<sms::Provider>, services: pus
     }
 }
 
-/// Shuts the node down: first its leaderships and sessions, then its tasks and listeners. After a
-/// failed sync it exits immediately, because the process must not send any more responses.
+/// Shuts the node down: first transfers shard leadership and drains sessions, then stops the tasks
+/// and listeners. After a failed sync it exits immediately, because the process must not send any
+/// more responses.
 async fn drain(context: &NodeContext, node: Option<Core>, listeners: Listeners) -> ExitReason {
     let has_failed = || context.store_failed.is_cancelled();
     if let Some(node) = node
@@ -189,9 +190,9 @@ async fn drain(context: &NodeContext, node: Option<Core>, listeners: Listeners) 
 }
 
 /// Initializes logging and metrics, and warns about unsafe settings.
-fn configure(config: &Config) -> anyhow::Result<(Exposition, telemetry::Filter)> {
+fn configure(config: &Config) -> anyhow::Result<(Exposition, logging::Filter)> {
     check_cpu_features()?;
-    let filter = telemetry::init(&config.log)?;
+    let filter = logging::init(&config.log)?;
     let metrics = metrics::install()?;
     metrics::export_limits(config);
     if let Some(address) = config.plaintext_listener() {
@@ -314,7 +315,7 @@ async fn join(bootstrap: &Arc<Bootstrap>) -> anyhow::Result<Core> {
         links.unreachable_nodes(),
     ));
     context.spawn(identity::keep_updated(Arc::clone(context)));
-    context.spawn(admin_token::keep_updated(Arc::clone(context)));
+    context.spawn(admin_secrets::keep_updated(Arc::clone(context)));
     let core = Core::build(Arc::clone(context), links, plan).await?;
     housekeeping::start(&core.replicas);
     Ok(core)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use roost_base::config::Config;
-use roost_cluster::tls::public::Certificate;
+use roost_cluster::tls::public_certificate::Certificate;
 use roost_messaging::media::Bucket;
 use roost_messaging::{push, sms};
 
@@ -42,6 +42,6 @@ async fn load_certificate(config: &Config) -> anyhow::Result<Option<Arc<Certific
         return Ok(None);
     }
     let (certificate_path, key_path) = (tls.certificate.clone(), tls.key.clone());
-    let loaded = Certificate::load(certificate_path, key_path, &config.cluster.tokens).await;
-    loaded.map(Some).context("tls.certificate and tls.key")
+    let result = Certificate::load(certificate_path, key_path, &config.cluster.tokens).await;
+    result.map(Some).context("tls.certificate and tls.key")
 }

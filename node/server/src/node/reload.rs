@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use roost_base::config::Config;
-use roost_base::telemetry::Filter;
+use roost_base::logging::Filter;
 use roost_base::{config, metrics};
 use roost_cluster::context::NodeContext;
 use tokio::signal::unix::Signal;
@@ -11,8 +11,8 @@ use tokio::signal::unix::Signal;
 /// Reloads the settings from their original source, given the current settings. Blocks.
 pub type ConfigLoader = Arc<dyn Fn(&Config) -> Result<Config, config::Error> + Send + Sync>;
 
-/// Runs until shutdown. Rejected settings, and those that need a restart, are reported as a node
-/// warning until the next signal.
+/// Runs until shutdown. Rejected settings, and settings that need a restart, are reported as a node
+/// warning until the next SIGHUP.
 pub(super) async fn run(
     context: Arc<NodeContext>,
     mut hangups: Signal,
@@ -21,10 +21,10 @@ pub(super) async fn run(
 ) {
     while hangups.recv().await.is_some() {
         let warning = match reload(&context, Arc::clone(&load), &filter).await {
-            Ok(needs_restart) if needs_restart.is_empty() => None,
-            Ok(needs_restart) => Some(format!(
+            Ok(pending_restart) if pending_restart.is_empty() => None,
+            Ok(pending_restart) => Some(format!(
                 "these settings take effect only with a restart: {}",
-                needs_restart.join(", ")
+                pending_restart.join(", ")
             )),
             Err(error) => Some(format!(
                 "the new settings were rejected, so all settings are unchanged: {error}"
@@ -43,14 +43,15 @@ async fn reload(
     load: ConfigLoader,
     filter: &Filter,
 ) -> anyhow::Result<Vec<String>> {
-    let running = context.settings();
-    let new = tokio::task::spawn_blocking(move || load(&running)).await?;
-    let (new, placement) = (new.map_err(redact_parse_error)?, context.placement());
+    let current_config = context.settings();
+    let new_config = tokio::task::spawn_blocking(move || load(&current_config)).await?;
+    let (new_config, placement) = (new_config.map_err(redact_parse_error)?, context.placement());
     if !placement.cluster_id.is_empty() {
-        new.cluster
+        new_config
+            .cluster
             .check_immutable(placement.shards, placement.replication_factor)?;
     }
-    let reloaded = context.settings().apply_reload(&new)?;
+    let reloaded = context.settings().apply_reload(&new_config)?;
     filter.set(&reloaded.config.log)?;
     metrics::export_limits(&reloaded.config);
     context.reloaded.send_replace(Arc::new(reloaded.config));

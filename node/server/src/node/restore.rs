@@ -15,7 +15,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_base::audit_log::{Action, AuditLog, AuditRecord, Position};
 use roost_base::auth::{AdminToken, ClusterSecret};
 use roost_base::config::Config;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::versions;
 use roost_cluster::blobs::{BlobId, Blobs};
 use roost_cluster::context::system_wall_clock;
@@ -35,9 +35,9 @@ use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, Store};
 use rustix::fs::Mode;
 
-use super::{admin_token, identity, local_replicas, rebuild};
+use super::{admin_secrets, identity, rebuild, replica_records};
 use crate::backup::Backup;
-use crate::backup::replay::Replay;
+use crate::backup::audit_log_replay::Replay;
 
 /// Marker file that stays in the data directory until the restore is complete.
 const IN_PROGRESS_MARKER: &str = "restoring";
@@ -86,14 +86,17 @@ pub async fn restore(
     allow_missing_files: bool,
 ) -> Result<RestoreSummary> {
     let bucket = check_compatible(config, backup)?;
-    let problems = backup.verify().await;
-    let files = problems.files.len();
-    if let Some(first) = problems.states.into_iter().next() {
-        return Err(first.context("nothing was restored; choose an older backup with --backup"));
+    let errors = backup.verify().await;
+    let lost_file_count = errors.files.len();
+    if let Some(first_error) = errors.snapshots.into_iter().next() {
+        return Err(
+            first_error.context("nothing was restored; choose an older backup with --backup")
+        );
     }
-    if let (Some(first), false) = (problems.files.into_iter().next(), allow_missing_files) {
-        return Err(first.context(format!(
-            "nothing was restored, because {files} media files are lost; see --without-lost-files"
+    if let (Some(first_error), false) = (errors.files.into_iter().next(), allow_missing_files) {
+        return Err(first_error.context(format!(
+            "nothing was restored, because {lost_file_count} media files are lost; see \
+             --without-lost-files"
         )));
     }
     let result = write_data_dir(config, backup, replay, bucket).await;
@@ -141,12 +144,12 @@ async fn write_data_dir(
     let bucket = bucket.map(|bucket| bucket.for_cluster(&plan.cluster_id));
     restore_files(backup, Arc::new(super::blobs(config)), bucket.as_ref()).await?;
 
-    let meta = local_replicas::active(ShardId::META.0, replica_of(&plan, ShardId::META)?.0);
+    let meta = replica_records::active(ShardId::META.0, replica_of(&plan, ShardId::META)?.0);
     let mut batch = Batch::default();
     batch.put_row(&Key::Plan, &plan);
     store.write(batch)?;
-    local_replicas::write(&*store, &[meta])?;
-    token.write_new(&admin_token::path(directory))?;
+    replica_records::write(&*store, &[meta])?;
+    token.write_new(&admin_secrets::path(directory))?;
     fs::remove_file(directory.join(IN_PROGRESS_MARKER))?;
     File::open(directory)?.sync_all()?;
     Ok(summary)
@@ -156,21 +159,21 @@ async fn write_data_dir(
 /// configured.
 fn check_compatible(config: &Config, backup: &Backup<'_>) -> Result<Option<Bucket>> {
     super::check_cpu_features()?;
-    let (contents, directory) = (&backup.manifest, config.data_dir.display());
+    let (manifest, directory) = (&backup.manifest, config.data_dir.display());
     ensure!(
         is_empty(&config.data_dir).with_context(|| format!("failed to read {directory}"))?,
         "{directory} is not empty; a backup can only be restored into a new data directory"
     );
     let (min, max) = (versions::FEATURE_LEVEL_MIN, versions::feature_level());
-    versions::check_active_level(contents.active_level, min, max).map_err(anyhow::Error::msg)?;
+    versions::check_active_level(manifest.active_level, min, max).map_err(anyhow::Error::msg)?;
     let cluster = &config.cluster;
     cluster.check_immutable(
-        contents.shard_bytes.len() as u32,
-        contents.replication_factor,
+        manifest.shard_bytes.len() as u32,
+        manifest.replication_factor,
     )?;
     let bucket = Bucket::open(&config.media).context("cannot use media.bucket")?;
     ensure!(
-        bucket.is_some() || !contents.files.iter().any(|file| file.is_in_bucket),
+        bucket.is_some() || !manifest.files.iter().any(|file| file.is_in_bucket),
         "the backed-up cluster stored files in a bucket: set media.bucket"
     );
     Ok(bucket)
@@ -179,22 +182,24 @@ fn check_compatible(config: &Config, backup: &Backup<'_>) -> Result<Option<Bucke
 /// Whether a directory is missing or contains at most `lost+found`.
 fn is_empty(directory: &Path) -> io::Result<bool> {
     match fs::read_dir(directory) {
-        Ok(mut entries) => Ok(entries.all(|it| it.is_ok_and(|it| it.file_name() == "lost+found"))),
+        Ok(mut entries) => {
+            Ok(entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")))
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(error) => Err(error),
     }
 }
 
 /// Returns the new cluster's restore history, oldest first.
-fn restore_history(config: &Config, contents: &BackupManifest, id: u64) -> Vec<RestoreInfo> {
+fn restore_history(config: &Config, manifest: &BackupManifest, id: u64) -> Vec<RestoreInfo> {
     let now_ms = system_wall_clock()();
-    // A backup time in the future comes from a wrong clock. In that case, have clients resend
-    // everything that they still can.
-    let backup_ms = match contents.time_ms {
+    // A backup time in the future indicates a wrong clock. In that case, have clients resend every
+    // message that is still within the dedup window.
+    let backup_ms = match manifest.time_ms {
         time_ms if time_ms <= now_ms => time_ms,
         _ => now_ms.saturating_sub(config.queue.dedup_window_ms),
     };
-    let mut history = contents.restores.clone();
+    let mut history = manifest.restores.clone();
     history.push(RestoreInfo {
         id,
         backup_ms,
@@ -226,8 +231,11 @@ fn new_plan(
 }
 
 fn replica_of(plan: &Plan, shard: ShardId) -> Result<ReplicaId> {
-    let placed = plan.placement.iter().find(|placed| placed.shard == shard.0);
-    let first = placed.and_then(|placed| placed.replicas.first());
+    let shard_placement = plan
+        .placement
+        .iter()
+        .find(|shard_placement| shard_placement.shard == shard.0);
+    let first = shard_placement.and_then(|shard_placement| shard_placement.replicas.first());
     Ok(ReplicaId(
         first.context("a shard is missing from the plan")?.replica,
     ))
@@ -239,7 +247,7 @@ struct RestoredShard {
     view: View,
     /// The end of the shard's log in the backup.
     end: Position,
-    /// The start of its log in the new cluster.
+    /// The start of the shard's log in the new cluster.
     start: Position,
 }
 
@@ -292,8 +300,8 @@ impl RestoredShard {
         summary: &mut RestoreSummary,
     ) -> Result<()> {
         let files = backup.manifest.files.iter();
-        for file in
-            files.filter(|it| it.shard == self.machine.shard.0 && it.copy() != FileCopy::Stored)
+        for file in files
+            .filter(|item| item.shard == self.machine.shard.0 && item.copy() != FileCopy::Stored)
         {
             let delete = ChangeMedia {
                 user: file.owner.clone(),
@@ -304,11 +312,13 @@ impl RestoredShard {
             self.apply(config, Command::ChangeMedia(delete))?;
         }
         let apply = |command| self.apply(config, command);
-        let applied = replay.run(&reader(&self.view), &self.end, &self.machine.secret, apply)?;
-        // The new cluster may be lost before its first backup, and the old logs may be gone by
-        // then. Blocks are omitted because they contain a phone number.
+        let applied_lines =
+            replay.run(&reader(&self.view), &self.end, &self.machine.secret, apply)?;
+        // Copy the replayed lines to the new audit log, because the new cluster may be lost before
+        // its first backup and the old logs may be gone by then. Lines that block a user are
+        // omitted because they contain a phone number.
         let log = AuditLog::new(&config.data_dir);
-        for line in applied
+        for line in applied_lines
             .into_iter()
             .filter(|line| line.command != Action::Block)
         {
@@ -336,11 +346,11 @@ impl RestoredShard {
                 command: Some(command),
             }],
         };
-        let mut txn = Txn::new(self.view.store().as_ref(), self.view.home());
+        let mut txn = Txn::new(self.view.store().as_ref(), self.view.prefix());
         let outcome = self.machine.apply(&mut txn, &batch)?.outcomes.pop();
         self.view.store().write(Batch(txn.into_ops()))?;
         Ok(!matches!(
-            outcome.and_then(|it| it.outcome),
+            outcome.and_then(|result| result.outcome),
             Some(outcome::Outcome::Rejected(_))
         ))
     }

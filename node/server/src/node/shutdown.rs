@@ -1,7 +1,7 @@
 //! Listens for shutdown requests, and forces an exit if shutdown hangs.
 //!
-//! A dedicated thread does both and never waits for the disk. A hung disk can block every runtime
-//! thread, the closing of the replicas and the store, and even startup.
+//! Both run on a dedicated thread that never waits for the disk, because a hung disk can block
+//! every runtime thread, prevent the replicas and the store from closing, and even stall startup.
 
 use std::time::Duration;
 use std::{io, thread};
@@ -9,9 +9,9 @@ use std::{io, thread};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// Time allowed for a stopping node to redirect its sessions and transfer its leaderships. Any
-/// remaining clients reconnect on their own. The service files in `deploy/` kill the process later,
-/// after 30 s.
+/// Time allowed for a stopping node to redirect its sessions and transfer leadership of its shards.
+/// Any remaining clients reconnect on their own. The service files in `deploy/` kill the process
+/// later, after 30 s.
 pub(super) const DRAIN_MAX: Duration = Duration::from_secs(10);
 /// Time allowed, after [`DRAIN_MAX`], for closing the replicas, listeners and store.
 const CLOSE_MAX: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ pub(super) fn listen(
         .enable_all()
         .build()?;
     let stop = CancellationToken::new();
-    let requested = stop.clone();
+    let stop_token = stop.clone();
     let mut sigterm = {
         let _entered = runtime.enter();
         signal(SignalKind::terminate())?
@@ -42,9 +42,9 @@ pub(super) fn listen(
         tokio::select! {
             _ = sigterm.recv() => {}
             _ = tokio::signal::ctrl_c() => {}
-            () = requested.cancelled() => {}
+            () = stop_token.cancelled() => {}
         }
-        requested.cancel();
+        stop_token.cancel();
         tokio::time::sleep(deadline).await;
     };
     let thread = thread::Builder::new().name("stop".to_owned());
@@ -53,12 +53,12 @@ pub(super) fn listen(
         force_exit(deadline);
     })?;
     if exit_with_stdin {
-        let requested = stop.clone();
+        let stop_token = stop.clone();
         // Standard input gets its own thread, because a read cannot be cancelled and must not delay
         // the runtime's shutdown.
         thread::spawn(move || {
             let _ = io::copy(&mut io::stdin(), &mut io::sink());
-            requested.cancel();
+            stop_token.cancel();
         });
     }
     Ok(stop)

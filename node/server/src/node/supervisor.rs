@@ -1,6 +1,6 @@
-//! Supervises this node's replicas: opens them at startup, restarts those whose Raft task died,
-//! permanently takes corrupt ones out of service, finds those lost with a previous store, and
-//! requests replacements for failed and lost ones.
+//! Supervises this node's replicas: opens them at startup, restarts replicas whose Raft task died,
+//! permanently takes corrupt replicas out of service, detects replicas that were lost with a
+//! previous store, and requests replacements for failed and lost replicas.
 //!
 //! A corrupt replica never votes or acknowledges again under its id (contract C9). Corruption in
 //! the node's own rows cannot be attributed to one replica, so the store is marked as corrupt, the
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use roost_base::failpoints::Failpoint;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::{failpoints, metrics};
 use roost_cluster::context::{NodeContext, Placement};
 use roost_cluster::raft::GroupFailure;
@@ -23,31 +23,31 @@ use roost_state::placement;
 use tokio::time::MissedTickBehavior;
 
 use super::moves::Moves;
-use super::{local_replicas, rebuild};
+use super::{rebuild, replica_records};
 
 /// Interval between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Opens the replicas on disk. A corrupt one is marked as failed, and the node continues with the
-/// rest. `plan` is the cluster's bootstrap plan.
+/// Opens the replicas on disk. A corrupt replica is marked as failed, and the node continues with
+/// the remaining replicas. `plan` is the cluster's bootstrap plan.
 ///
 /// # Errors
 /// Fails if the store fails or was written by another version.
 pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &Plan) -> anyhow::Result<()> {
     let context = &replicas.context;
     let initial_placement = Placement::from_state(&placement::initial_state(plan))?;
-    let replica_rows = local_replicas::all(&*context.store)?;
-    let is_active = |local: &&LocalReplica| local.state() == ReplicaState::Active;
-    for local in replica_rows.iter().filter(is_active) {
+    let replica_rows = replica_records::all(&*context.store)?;
+    let is_active = |row: &&LocalReplica| row.state() == ReplicaState::Active;
+    for row in replica_rows.iter().filter(is_active) {
         let members = initial_placement
-            .replicas(ShardId(local.shard))
+            .replicas(ShardId(row.shard))
             .iter()
             .copied();
         let members: BTreeMap<ReplicaId, NodeId> = members.collect();
         // Only the initial replicas initialize their group, all with the same members from the
         // plan. Later replicas are added by their shard's leader.
-        let is_initial = members.contains_key(&ReplicaId(local.replica));
-        open(replicas, local, is_initial.then_some(members)).await?;
+        let is_initial = members.contains_key(&ReplicaId(row.replica));
+        open(replicas, row, is_initial.then_some(members)).await?;
     }
     // Set this before responding to any probe, so that a rebuilding node is never reported as
     // ready.
@@ -69,7 +69,7 @@ async fn open(
         return Err(error).with_context(|| format!("failed to open shard {shard}"));
     };
     tracing::error!(%shard, replica = %id, reason, "replica is corrupt; not starting it");
-    Ok(local_replicas::mark_failed(
+    Ok(replica_records::mark_failed(
         &*replicas.context.store,
         shard,
         id,
@@ -119,31 +119,31 @@ impl Supervisor {
     /// 5. Requests any missing replacements. Once none is needed, deletes the previous store.
     async fn run_round(&self) -> anyhow::Result<()> {
         self.check_replicas().await?;
-        let mut replica_rows = local_replicas::all(&*self.context.store)?;
+        let mut replica_rows = replica_records::all(&*self.context.store)?;
         self.moves.retire_moved(&mut replica_rows).await?;
         let placement = self.context.placement();
         replica_rows.extend(self.record_lost(&placement, &replica_rows).await?);
         self.report(&placement, &replica_rows);
         for replica_move in placement.moves() {
             if let Some(row) = self.moves.incoming_replica(replica_move, &replica_rows) {
-                local_replicas::write(&*self.context.store, std::slice::from_ref(&row))?;
+                replica_records::write(&*self.context.store, std::slice::from_ref(&row))?;
                 open(&self.replicas, &row, None).await?;
             }
         }
         for replica in self.replicas.all() {
             self.moves.reconcile_membership(&replica);
         }
-        for local in replica_rows
+        for local_row in replica_rows
             .iter()
-            .filter(|local| local_replicas::needs_replacement(local))
+            .filter(|local_row| replica_records::needs_replacement(local_row))
         {
-            if self.moves.request_replacement(local).await.is_err() {
+            if self.moves.request_replacement(local_row).await.is_err() {
                 break;
             }
         }
         // Every replica that the meta shard places on this node is present, so the previous store
         // is no longer needed.
-        if placement.epoch > 0 && !replica_rows.iter().any(local_replicas::needs_replacement) {
+        if placement.epoch > 0 && !replica_rows.iter().any(replica_records::needs_replacement) {
             self.delete_quarantined_stores().await;
         }
         Ok(())
@@ -152,8 +152,8 @@ impl Supervisor {
     /// Restarts failed replicas or takes them out of service.
     async fn check_replicas(&self) -> anyhow::Result<()> {
         for replica in self.replicas.all() {
-            let failed = replica.group().state().current().failure.clone();
-            match failed.or_else(|| replica.corruption().map(GroupFailure::Corrupt)) {
+            let failure = replica.group().state().current().failure.clone();
+            match failure.or_else(|| replica.corruption().map(GroupFailure::Corrupt)) {
                 None => {}
                 Some(GroupFailure::Corrupt(reason)) => {
                     self.remove_corrupt(&replica, reason).await?
@@ -175,39 +175,37 @@ impl Supervisor {
         replica_rows: &[LocalReplica],
     ) -> anyhow::Result<Vec<LocalReplica>> {
         let store_id = self.context.sync_counts.at_open().store;
-        let mut lost =
+        let mut lost_rows =
             rebuild::find_lost_replicas(self.context.node_id, store_id, placement, replica_rows);
-        if lost.is_empty() {
-            return Ok(lost);
+        if lost_rows.is_empty() {
+            return Ok(lost_rows);
         }
         if failpoints::on(Failpoint::IdReused) {
-            for row in &mut lost {
-                *row = local_replicas::active(row.shard, row.replica);
+            for row in &mut lost_rows {
+                *row = replica_records::active(row.shard, row.replica);
                 open(&self.replicas, row, None).await?;
             }
         }
-        local_replicas::write(&*self.context.store, &lost)?;
+        replica_records::write(&*self.context.store, &lost_rows)?;
         tracing::error!(
-            replicas = lost.len(),
+            replicas = lost_rows.len(),
             "replicas were lost with a previous store and will be replaced"
         );
-        Ok(lost)
+        Ok(lost_rows)
     }
 
     fn report(&self, placement: &Placement, replica_rows: &[LocalReplica]) {
-        let in_state = |state| {
-            replica_rows
-                .iter()
-                .filter(move |local| local.state() == state)
-        };
-        let corrupt: Vec<String> = in_state(ReplicaState::Failed)
-            .map(|local| format!("shard {}: {}", ShardId(local.shard), local.reason))
+        let in_state = |state| replica_rows.iter().filter(move |row| row.state() == state);
+        let corrupt_replicas: Vec<String> = in_state(ReplicaState::Failed)
+            .map(|row| format!("shard {}: {}", ShardId(row.shard), row.reason))
             .collect();
-        metrics::CORRUPT_REPLICAS.handle().set(corrupt.len() as f64);
-        let lost = in_state(ReplicaState::Lost).count();
-        metrics::LOST_REPLICAS.handle().set(lost as f64);
-        let warning =
-            (!corrupt.is_empty()).then(|| format!("corrupt replicas: {}", corrupt.join("; ")));
+        metrics::CORRUPT_REPLICAS
+            .handle()
+            .set(corrupt_replicas.len() as f64);
+        let lost_count = in_state(ReplicaState::Lost).count();
+        metrics::LOST_REPLICAS.handle().set(lost_count as f64);
+        let warning = (!corrupt_replicas.is_empty())
+            .then(|| format!("corrupt replicas: {}", corrupt_replicas.join("; ")));
         self.context.health.set_warning("damage", warning);
         let progress = rebuild::progress(self.context.node_id, placement, replica_rows);
         self.context.health.set_rebuild_progress(progress);
@@ -218,10 +216,10 @@ impl Supervisor {
         if !rebuild::has_quarantined_store(&data_dir) {
             return;
         }
-        let deleted =
+        let result =
             tokio::task::spawn_blocking(move || rebuild::delete_quarantined_stores(&data_dir))
                 .await;
-        match deleted {
+        match result {
             Ok(Ok(false)) => {}
             Ok(Ok(true)) => {
                 tracing::info!("rebuild complete; deleted the quarantined store")
@@ -240,7 +238,7 @@ impl Supervisor {
     async fn remove_corrupt(&self, replica: &Replica, reason: String) -> anyhow::Result<()> {
         tracing::error!(shard = %replica.shard(), replica = %replica.id(), reason, "replica is corrupt; stopping it");
         self.replicas.close(replica.shard()).await;
-        local_replicas::mark_failed(&*self.context.store, replica.shard(), replica.id(), reason)?;
+        replica_records::mark_failed(&*self.context.store, replica.shard(), replica.id(), reason)?;
         Ok(())
     }
 
@@ -248,7 +246,7 @@ impl Supervisor {
         tracing::error!(shard = %replica.shard(), reason, "a replica's Raft task died; restarting the replica");
         metrics::RESTARTS.handle().increment(1);
         self.replicas.close(replica.shard()).await;
-        let row = local_replicas::active(replica.shard().0, replica.id().0);
+        let row = replica_records::active(replica.shard().0, replica.id().0);
         open(&self.replicas, &row, None).await
     }
 }

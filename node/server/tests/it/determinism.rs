@@ -16,8 +16,8 @@ use futures::future::BoxFuture;
 use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use roost_base::types::{NodeId, ReplicaId, ShardId};
-use roost_cluster::peer::memory::Network;
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
+use roost_cluster::peer::simulated_network::Network;
 use roost_cluster::peer::{LinkId, LinkLimits, LinkPushes, Peers, Service};
 use roost_cluster::raft::{GroupConfig, LogRetention, RaftGroup, Timing, heartbeat};
 use roost_cluster::rocks::{Options, RocksStore};
@@ -29,13 +29,13 @@ use roost_state::command_generator;
 use roost_state::meta::MetaShard;
 use roost_state::shard::read::Reader;
 use roost_state::shard::{Machine, Txn};
-use roost_state::storage::keys::Home;
+use roost_state::storage::keys::StatePrefix;
 use roost_state::storage::memory::MemoryStore;
 use roost_state::storage::{Batch as WriteBatch, Store};
 use tokio_util::sync::CancellationToken;
 
 const SEEDS: [u64; 3] = [11, 12, 13];
-const COMMANDS: usize = 600;
+const COMMAND_COUNT: usize = 600;
 const BATCH_MAX: usize = 16;
 /// Environment variable with a child process's task: `seed mode`.
 const TASK_ENV: &str = "ROOST_DETERMINISM_TASK";
@@ -81,16 +81,22 @@ fn logs_cover_every_command_kind() {
 #[test]
 fn different_log_produces_different_digest() {
     let mut log = generate_log(SEEDS[0]);
-    let (all, accepted) = apply(&command_generator::machine(), &log);
+    let (original_digest, accepted) = apply(&command_generator::machine(), &log);
     let accepted = accepted.len();
-    assert!(accepted * 3 > COMMANDS, "{accepted} commands were accepted");
+    assert!(
+        accepted * 3 > COMMAND_COUNT,
+        "{accepted} commands were accepted"
+    );
     let (time_ms, _) = log.pop().expect("the log is not empty");
     let add = AddDevice {
         user: "erin".to_owned(),
         ..AddDevice::default()
     };
     log.push((time_ms, Kind::AddDevice(add)));
-    assert_ne!(apply(&command_generator::machine(), &log).0, all);
+    assert_ne!(
+        apply(&command_generator::machine(), &log).0,
+        original_digest
+    );
 }
 
 /// Entry point of the child processes. Does nothing when run directly.
@@ -137,7 +143,7 @@ fn run_child(seed: u64, mode: &str) -> Vec<String> {
 /// commands.
 fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant<Kind>>) {
     let store = MemoryStore::new();
-    let home = Home {
+    let home = StatePrefix {
         replica: ReplicaId(1),
         generation: 1,
     };
@@ -153,8 +159,8 @@ fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant
             Some(_) => true,
         };
         accepted.extend(is_accepted.then(|| discriminant(kind)));
-        let written = store.write(WriteBatch(txn.into_ops()));
-        written.expect("the store is healthy");
+        let write_result = store.write(WriteBatch(txn.into_ops()));
+        write_result.expect("the store is healthy");
     }
     let digest = Reader::new(&store, home).digest();
     (digest.expect("the store is healthy"), accepted)
@@ -175,37 +181,37 @@ fn replicate(seed: u64) -> Vec<u128> {
         let network = Network::new(seed, LinkLimits::default());
         let mut rng = StdRng::seed_from_u64(seed);
         let log = generate_log(seed);
-        let (first, rest) = log.split_at(COMMANDS / 3);
-        let (second, third) = rest.split_at(COMMANDS / 3);
+        let (first, rest) = log.split_at(COMMAND_COUNT / 3);
+        let (second, third) = rest.split_at(COMMAND_COUNT / 3);
 
-        let on_rocks = RunningReplica::open(&network, 1, open_rocks(dir.path()).await).await;
-        let in_memory = RunningReplica::open(&network, 2, Arc::new(MemoryStore::new())).await;
-        for replica in [&on_rocks, &in_memory] {
-            let initialized = replica.group.initialize(members()).await;
-            initialized.expect("the replica is a member");
+        let rocks_replica = RunningReplica::open(&network, 1, open_rocks(dir.path()).await).await;
+        let memory_replica = RunningReplica::open(&network, 2, Arc::new(MemoryStore::new())).await;
+        for replica in [&rocks_replica, &memory_replica] {
+            let result = replica.group.initialize(members()).await;
+            result.expect("the replica is a member");
         }
-        propose(&[&on_rocks, &in_memory], first, &mut rng).await;
-        on_rocks.stop(&network).await;
-        let on_rocks = RunningReplica::open(&network, 1, open_rocks(dir.path()).await).await;
-        propose(&[&on_rocks, &in_memory], second, &mut rng).await;
-        for replica in [&on_rocks, &in_memory] {
+        propose(&[&rocks_replica, &memory_replica], first, &mut rng).await;
+        rocks_replica.stop(&network).await;
+        let rocks_replica = RunningReplica::open(&network, 1, open_rocks(dir.path()).await).await;
+        propose(&[&rocks_replica, &memory_replica], second, &mut rng).await;
+        for replica in [&rocks_replica, &memory_replica] {
             replica.purge().await;
         }
-        let late = RunningReplica::open(&network, 3, Arc::new(MemoryStore::new())).await;
-        let all = [&on_rocks, &in_memory, &late];
-        propose(&all, third, &mut rng).await;
-        let last = wait_for_leader(&all)
+        let late_replica = RunningReplica::open(&network, 3, Arc::new(MemoryStore::new())).await;
+        let replicas = [&rocks_replica, &memory_replica, &late_replica];
+        propose(&replicas, third, &mut rng).await;
+        let last = wait_for_leader(&replicas)
             .await
             .group
             .state()
             .current()
             .last_applied;
-        for replica in all {
+        for replica in replicas {
             replica.wait_until_applied(last).await;
         }
-        let generation = late.group.view().home().generation;
-        assert!(generation > on_rocks.group.view().home().generation);
-        all.map(RunningReplica::digest).to_vec()
+        let generation = late_replica.group.view().prefix().generation;
+        assert!(generation > rocks_replica.group.view().prefix().generation);
+        replicas.map(RunningReplica::digest).to_vec()
     })
 }
 
@@ -273,8 +279,8 @@ impl RunningReplica {
             .expect("the store is healthy");
         assert!(up_to.is_some(), "nothing to purge");
         let mut state = self.group.state();
-        let purged = state.wait_for(|state| state.purged >= up_to).await;
-        purged.expect("the group is running");
+        let result = state.wait_for(|state| state.purged >= up_to).await;
+        result.expect("the group is running");
     }
 
     async fn wait_until_applied(&self, index: Option<u64>) {
@@ -289,7 +295,7 @@ impl RunningReplica {
 
     fn digest(&self) -> u128 {
         let view = self.group.view();
-        let digest = Reader::new(view.store().as_ref(), view.home()).digest();
+        let digest = Reader::new(view.store().as_ref(), view.prefix()).digest();
         digest.expect("the store is healthy")
     }
 }
@@ -341,8 +347,8 @@ async fn open_rocks(dir: &Path) -> Arc<dyn Store> {
             Err(_) => tokio::time::sleep(Duration::from_millis(1)).await,
         }
     }
-    let opened = RocksStore::open(dir, &Options::default());
-    Arc::new(opened.expect("the store can be opened"))
+    let result = RocksStore::open(dir, &Options::default());
+    Arc::new(result.expect("the store can be opened"))
 }
 
 /// Proposes commands in randomly sized batches, each exactly once, since this test injects no
@@ -353,8 +359,8 @@ async fn propose(replicas: &[&RunningReplica], log: &[(u64, Kind)], rng: &mut St
         command_generator::next_batch(&mut rest, rng.random_range(1..=BATCH_MAX))
     {
         let group = &wait_for_leader(replicas).await.group;
-        let proposed = group.propose(batch.encode_to_vec().into()).await;
-        let outcomes = proposed.expect("no failures are injected");
+        let result = group.propose(batch.encode_to_vec().into()).await;
+        let outcomes = result.expect("no failures are injected");
         assert_eq!(outcomes.len(), batch.commands.len());
     }
 }
@@ -385,7 +391,7 @@ fn members() -> BTreeMap<ReplicaId, NodeId> {
 
 /// Generates a log with commands of every kind.
 fn generate_log(seed: u64) -> Vec<(u64, Kind)> {
-    let mut bytes = vec![0; COMMANDS * 100];
+    let mut bytes = vec![0; COMMAND_COUNT * 100];
     StdRng::seed_from_u64(seed).fill(&mut bytes[..]);
-    command_generator::generate_log(&bytes, COMMANDS)
+    command_generator::generate_log(&bytes, COMMAND_COUNT)
 }

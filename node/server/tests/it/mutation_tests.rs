@@ -41,30 +41,30 @@ fn expected_violation(failpoint: Failpoint) -> &'static str {
 fn every_failpoint_is_detected() {
     let mut undetected = Vec::new();
     for &failpoint in selected_failpoints().iter() {
-        let (name, kind, started) = (
+        let (name, kind, started_at) = (
             failpoint.name(),
             expected_violation(failpoint),
             Instant::now(),
         );
         let mut plans: Vec<Plan> = SEEDS.map(|seed| plan_for(failpoint, seed)).collect();
         plans.sort_by_key(|plan| plan.seed < first_seed_to_try(failpoint));
-        let (mut runs, mut other_violations, mut detected) = (0, Vec::new(), None);
+        let (mut runs, mut other_violations, mut detection) = (0, Vec::new(), None);
         subprocess::run_all(&plans, Some(name), |result| {
             runs += 1;
             match result {
                 Ok(result) => {
                     other_violations
                         .extend(result.findings.iter().map(|finding| finding.kind.clone()));
-                    detected = detected.take().or_else(|| first_violation(&result, kind));
+                    detection = detection.take().or_else(|| first_violation(&result, kind));
                 }
                 Err(error) => other_violations.push(error),
             }
-            detected.is_none()
+            detection.is_none()
         });
         other_violations.sort();
         other_violations.dedup();
-        let elapsed_s = started.elapsed().as_secs_f64();
-        match detected {
+        let elapsed_s = started_at.elapsed().as_secs_f64();
+        match detection {
             Some((seed, description)) => {
                 println!(
                     "{name}: {kind} with seed {seed}, {runs} runs, {elapsed_s:.1} s ({})",
@@ -101,8 +101,9 @@ fn selected_failpoints() -> Vec<Failpoint> {
     selected
 }
 
-/// Returns a seed known to expose a failpoint that few seeds expose. That seed and later ones are
-/// tried first to save time. Any code change may alter what a seed exposes.
+/// Returns the first seed to try. For a failpoint that few seeds expose, this is a seed known to
+/// expose it. That seed and later ones are tried first to save time. Any code change may alter what
+/// a seed exposes.
 fn first_seed_to_try(failpoint: Failpoint) -> u64 {
     match failpoint {
         Failpoint::AnyClock => 55,

@@ -10,8 +10,8 @@ const CONSTRUCTORS: [&str; 2] = ["unbounded_channel(", "unbounded()"];
 #[test]
 fn unbounded_channels_document_their_limit() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let mut found = 0;
-    let mut missing = Vec::new();
+    let mut channel_count = 0;
+    let mut violations = Vec::new();
     let crates = fs::read_dir(root.join("node")).expect("the checkout is readable");
     let crates = crates.map(|entry| entry.expect("the checkout is readable").path());
     for package in crates
@@ -20,20 +20,20 @@ fn unbounded_channels_document_their_limit() {
     {
         visit(&package.join("src"), &mut |path, text| {
             let (count, undocumented) = scan_source(text);
-            found += count;
+            channel_count += count;
             let lines = undocumented.into_iter();
-            missing.extend(lines.map(|line| format!("{}:{line}", path.display())));
+            violations.extend(lines.map(|line| format!("{}:{line}", path.display())));
         });
     }
-    assert!(found >= 5, "the scan found too few channels");
+    assert!(channel_count >= 5, "the scan found too few channels");
     assert!(
-        missing.is_empty(),
+        violations.is_empty(),
         "no documented limit:\n{}",
-        missing.join("\n")
+        violations.join("\n")
     );
 }
 
-/// The check can fail.
+/// The check detects a channel without a documented limit.
 #[test]
 fn detects_undocumented_channel() {
     let constructor = format!("let (a, b) = mpsc::{});", CONSTRUCTORS[0]);
@@ -50,13 +50,13 @@ fn detects_undocumented_channel() {
     );
 }
 
-/// Returns the number of unbounded channels in a source file, and the line numbers of those without
-/// such a comment.
+/// Returns the number of unbounded channels in a source file, and the line numbers of the channels
+/// that lack a "bounded by" comment.
 fn scan_source(text: &str) -> (usize, Vec<usize>) {
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let tests = lines.iter().position(|line| *line == "#[cfg(test)]");
-    // An inline test module is at the end of the file, but the declaration of an external one may
-    // be anywhere.
+    // An inline test module is at the end of the file, but a test module in a separate file may be
+    // declared anywhere.
     let code = match tests {
         Some(index) if lines.get(index + 1).is_some_and(|next| next.ends_with('{')) => {
             &lines[..index]
@@ -75,8 +75,8 @@ fn scan_source(text: &str) -> (usize, Vec<usize>) {
         .map(|(index, _)| index);
     let channels: Vec<usize> = channels.collect();
     let undocumented = channels.iter().filter(|index| {
-        let above = code[..**index].iter().rev();
-        let mut comment = above.take_while(|line| line.starts_with("//"));
+        let preceding_lines = code[..**index].iter().rev();
+        let mut comment = preceding_lines.take_while(|line| line.starts_with("//"));
         !comment.any(|line| line.to_lowercase().contains("bounded by"))
     });
     (

@@ -1,7 +1,7 @@
 //! Generates rows from the outboxes of other shards.
 
 use prost::Message as _;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::*;
 use roost_proto::v1::{
@@ -20,7 +20,7 @@ impl Generator<'_> {
     }
 
     pub(super) fn inbound_item(&mut self) -> InboundItem {
-        self.inbound += 1;
+        self.inbound_number += 1;
         let to = self.individual();
         let (content, to) = match self.choose(&CONTENTS) {
             Content::Receipt(_) => (Content::Receipt(self.receipt()), to),
@@ -37,7 +37,7 @@ impl Generator<'_> {
         };
         InboundItem {
             // Occasionally repeat the previous row number.
-            number: self.inbound - u64::from(self.rarely()),
+            number: self.inbound_number - u64::from(self.rarely()),
             item: Some(OutboxItem {
                 to,
                 content: Some(content),
@@ -64,7 +64,7 @@ impl Generator<'_> {
             } else {
                 Vec::new()
             },
-            lost: self.rarely_with(|it| vec![it.range()]),
+            lost: self.rarely_with(|generator| vec![generator.range()]),
         }
     }
 
@@ -94,8 +94,8 @@ impl Generator<'_> {
         }
     }
 
-    /// Generates a message or a change notice. Without such notices, no user would ever join a
-    /// group.
+    /// Generates a group message or a change notice. Without change notices, no user would ever
+    /// join a group.
     pub(super) fn group_message(&mut self) -> GroupMessage {
         let (from, group, to) = (self.individual(), self.group(), vec![self.member()]);
         let mut envelope = self.envelope(&from, "", &group);
@@ -141,7 +141,7 @@ impl Generator<'_> {
             member: self.member().number,
             delivered: vec![self.range()],
             read: self.flag().then(|| self.range()),
-            dropped: self.rarely_with(|it| vec![it.range()]),
+            dropped: self.rarely_with(|generator| vec![generator.range()]),
         }
     }
 

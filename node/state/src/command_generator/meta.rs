@@ -1,7 +1,7 @@
 //! Generates meta shard commands.
 
 use roost_base::auth::AdminToken;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_proto::storage::*;
 
 use super::Generator;

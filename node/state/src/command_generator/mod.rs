@@ -1,8 +1,8 @@
 //! Generates commands of every kind from arbitrary bytes, for the state machine tests: the
 //! `commands` fuzz target, the property tests of `shard`, and `tests/it/determinism.rs`.
 //!
-//! Most generated commands are valid, because a rejected command exercises little code. Adding a
-//! command kind or field fails to compile until this module generates it.
+//! Most generated commands are valid, because a rejected command exercises little code. A new
+//! command kind or field causes a compile error until this module generates it.
 
 mod inbound;
 mod meta;
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use meta::plan;
 use prost::Message;
 use roost_base::auth::ClusterSecret;
-use roost_base::types::{ReplicaId, ShardId};
+use roost_base::ids::{ReplicaId, ShardId};
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::outbox_item::Content;
@@ -26,9 +26,9 @@ use roost_proto::v1::{self, Cursor};
 
 use crate::shard::read::Reader;
 use crate::shard::{Machine as _, Txn, UserShard};
-use crate::storage::keys::Home;
+use crate::storage::keys::StatePrefix;
 use crate::storage::memory::MemoryStore;
-use crate::storage::{Batch as Writes, Store as _};
+use crate::storage::{Batch as WriteBatch, Store as _};
 
 /// All users and groups that appear in the commands.
 pub const USERS: [&str; 6] = [
@@ -47,13 +47,13 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// Noon on 2024-10-04 (UTC).
 const NOON_MS: u64 = 20_000 * DAY_MS + DAY_MS / 2;
-const HOME: Home = Home {
+const STATE_PREFIX: StatePrefix = StatePrefix {
     replica: ReplicaId(1),
     generation: 1,
 };
 const LARGE_VALUES: [u64; 6] = [DAY_MS, NOON_MS, 1 << 32, 1 << 63, u64::MAX - 1, u64::MAX];
 
-/// Limits low enough that some commands reach each of them.
+/// Limits that are low enough for the generated commands to reach each of them.
 const LIMITS: Limits = Limits {
     queue_entries_max: 30,
     queue_bytes_max: 8_000,
@@ -108,14 +108,15 @@ pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
         row: User::default(),
         positions: BTreeMap::new(),
         message_count: 0,
-        inbound: 0,
+        inbound_number: 0,
         pin_requests: Vec::new(),
     };
     let mut log: Vec<_> = initial_commands()
         .into_iter()
         .map(|kind| (NOON_MS, kind))
         .collect();
-    log.iter().for_each(|initial| generator.apply(initial));
+    log.iter()
+        .for_each(|initial_command| generator.apply(initial_command));
     while log.len() < commands_max && !generator.bytes.as_slice().is_empty() {
         // Many commands share a timestamp, so that they can be split into batches in different
         // ways.
@@ -204,7 +205,7 @@ fn initial_commands() -> Vec<Kind> {
     devices.chain([group, cluster]).collect()
 }
 
-/// Generates commands, tracking the state needed to keep later ones valid.
+/// Generates commands, tracking the state needed to keep later commands valid.
 struct Generator<'a> {
     bytes: Iter<'a, u8>,
     /// Proposal time of the next command.
@@ -218,7 +219,7 @@ struct Generator<'a> {
     /// Number of messages generated so far.
     message_count: u64,
     /// Number of the last outbox row from another shard.
-    inbound: u64,
+    inbound_number: u64,
     /// Hash and time of each PIN request.
     pin_requests: Vec<(Bytes, u64)>,
 }
@@ -227,10 +228,10 @@ struct Generator<'a> {
 impl Generator<'_> {
     fn apply(&mut self, command: &(u64, Kind)) {
         let batch = next_batch(&mut std::slice::from_ref(command), 1);
-        let mut txn = Txn::new(&self.state, HOME);
-        let applied = machine().apply(&mut txn, &batch.unwrap_or_default());
-        applied.expect("the store is not corrupt");
-        let result = self.state.write(Writes(txn.into_ops()));
+        let mut txn = Txn::new(&self.state, STATE_PREFIX);
+        let apply_result = machine().apply(&mut txn, &batch.unwrap_or_default());
+        apply_result.expect("the store is not corrupt");
+        let result = self.state.write(WriteBatch(txn.into_ops()));
         result.expect("the store is not corrupt");
     }
 
@@ -274,10 +275,10 @@ impl Generator<'_> {
         u64::from(self.byte()) * limit / 256
     }
 
-    /// Returns `usual` most of the time, otherwise a small or very large number.
-    fn mostly(&mut self, usual: u64) -> u64 {
+    /// Returns `usual_value` most of the time, otherwise a small or very large number.
+    fn mostly(&mut self, usual_value: u64) -> u64 {
         match self.byte() {
-            0..=239 => usual,
+            0..=239 => usual_value,
             small @ 240..=247 => u64::from(small % 8),
             large => LARGE_VALUES[usize::from(large) % LARGE_VALUES.len()],
         }
@@ -285,7 +286,7 @@ impl Generator<'_> {
 
     fn individual(&mut self) -> String {
         let name = self.choose(&USERS[..USER_COUNT]);
-        let row = Reader::new(&self.state, HOME).user(name);
+        let row = Reader::new(&self.state, STATE_PREFIX).user(name);
         self.row = row.expect("the store is not corrupt").unwrap_or_default();
         name.to_owned()
     }
@@ -318,7 +319,12 @@ impl Generator<'_> {
 
     /// Returns a device, usually one that belongs to the most recently chosen user.
     fn device(&mut self) -> u32 {
-        let devices: Vec<_> = self.row.devices.iter().map(|it| it.device).collect();
+        let devices: Vec<_> = self
+            .row
+            .devices
+            .iter()
+            .map(|device| device.device)
+            .collect();
         if devices.is_empty() || self.rarely() {
             self.choose(&[1, 2, 3])
         } else {
@@ -326,7 +332,7 @@ impl Generator<'_> {
         }
     }
 
-    /// Returns a device that changes its own account, or 0 for an administrator.
+    /// Returns a `by_device` value: one of the user's devices, or 0 for an administrator.
     fn by_device(&mut self) -> u32 {
         match self.byte() % 4 {
             0 => 0,
@@ -370,19 +376,19 @@ impl Generator<'_> {
     /// Returns a plausible queue cursor, assuming that the messages so far were spread evenly
     /// across users.
     fn cursor(&mut self) -> Option<Cursor> {
-        let likely = self.below(self.message_count / USER_COUNT as u64 + 8);
+        let likely_seq = self.below(self.message_count / USER_COUNT as u64 + 8);
         Some(Cursor {
             incarnation: self.mostly(1),
-            seq: self.mostly(likely),
+            seq: self.mostly(likely_seq),
         })
     }
 
     /// Returns a cursor up to `last_seq` in the queue of the most recently chosen user.
     fn own_cursor(&mut self, last_seq: u64) -> Option<Cursor> {
-        let likely = self.below(last_seq + 1);
+        let likely_seq = self.below(last_seq + 1);
         Some(Cursor {
             incarnation: self.mostly(self.row.incarnation),
-            seq: self.mostly(likely),
+            seq: self.mostly(likely_seq),
         })
     }
 
@@ -397,7 +403,7 @@ impl Generator<'_> {
     /// Returns the next scheduled jobs, some of which may not be due yet.
     fn jobs(&mut self) -> Vec<JobId> {
         let until_ms = self.now_ms + self.choose(&[0, 0, DAY_MS, 30 * DAY_MS]);
-        let jobs = Reader::new(&self.state, HOME).due_jobs(until_ms, None, 32);
+        let jobs = Reader::new(&self.state, STATE_PREFIX).due_jobs(until_ms, None, 32);
         let jobs = jobs.expect("the store is not corrupt").into_iter();
         jobs.map(|(id, _)| id).collect()
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use roost_base::auth::ClusterSecret;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::accounts::{GroupAvatar, Profile};
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::*;
@@ -73,8 +73,12 @@ impl Generator<'_> {
 
     pub(super) fn read(&mut self) -> Read {
         let (user, device) = (self.individual(), self.device());
-        let acked = self.row.devices.iter().map(|it| it.cursor_seq);
-        let up_to = self.own_cursor(acked.min().unwrap_or(0));
+        let acked_seqs = self
+            .row
+            .devices
+            .iter()
+            .map(|device_row| device_row.cursor_seq);
+        let up_to = self.own_cursor(acked_seqs.min().unwrap_or(0));
         Read {
             user,
             device,
@@ -286,10 +290,10 @@ impl Generator<'_> {
             name: self.name(),
             add: self.individuals(),
             remove: self.sometimes_with(Self::individuals),
-            roles: self.sometimes_with(|it| {
+            roles: self.sometimes_with(|generator| {
                 vec![GroupMember {
-                    user: it.individual(),
-                    role: i32::from(it.byte() % 4),
+                    user: generator.individual(),
+                    role: i32::from(generator.byte() % 4),
                     is_invited: false,
                 }]
             }),

@@ -8,7 +8,7 @@ use roost_proto::v1::Code;
 use crate::shard::{done, rejected};
 
 /// Time for which all nodes must support a higher level before it is activated automatically. Until
-/// then they can be downgraded.
+/// then, the nodes can be downgraded.
 pub const AUTO_RAISE_DELAY_MS: u64 = 24 * 3_600_000;
 
 /// Rejects a node whose binary does not support the active level.
@@ -24,9 +24,9 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64)
     if raise.level <= cluster.active_level {
         return done(false);
     }
-    let lagging = lagging_nodes(cluster, raise.level);
-    if !lagging.is_empty() {
-        let (level, names) = (raise.level, lagging.join(", "));
+    let lagging_names = lagging_nodes(cluster, raise.level);
+    if !lagging_names.is_empty() {
+        let (level, names) = (raise.level, lagging_names.join(", "));
         let reason = format!(
             "not all nodes support feature level {level}: upgrade {names}, or remove a \
              permanently lost node with `roost node remove --lost`"
@@ -52,14 +52,14 @@ pub(super) fn reset_delay_if_lagging(cluster: &mut ClusterState) {
     }
 }
 
-/// Returns the names of the nodes that do not support `level`. Unresponsive nodes count because
-/// they may return; lost nodes never do.
+/// Returns the names of the nodes that do not support `level`. Unresponsive nodes are included
+/// because they may return; lost nodes are excluded because they never return.
 fn lagging_nodes(cluster: &ClusterState, level: u32) -> Vec<&str> {
     let members = cluster.nodes.iter();
-    let live = members.filter(|member| member.state() != NodeState::Lost);
-    let records = live.filter_map(|member| member.record.as_ref());
-    let lagging = records.filter(|node| node.feature_level < level);
-    lagging.map(|node| node.name.as_str()).collect()
+    let live_members = members.filter(|member| member.state() != NodeState::Lost);
+    let records = live_members.filter_map(|member| member.record.as_ref());
+    let lagging_records = records.filter(|node| node.feature_level < level);
+    lagging_records.map(|node| node.name.as_str()).collect()
 }
 
 #[cfg(test)]
@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(cluster.active_level, 1);
         assert_eq!(apply(&mut cluster, raise(false), NOON_MS), None);
         assert_eq!(cluster.active_level, 2);
-        // An existing member, then a new node.
+        // Node 3 is an existing member, and node 4 is a new node.
         for number in [3, 4] {
             let rejection = apply(&mut cluster, update_node(number, 1), NOON_MS).expect("too old");
             assert!(rejection.contains("run the newer version"), "{rejection}");
@@ -131,12 +131,12 @@ mod tests {
     #[test]
     fn lost_node_does_not_block_raise() {
         let mut cluster = cluster();
-        let lost = Kind::SetNodeState(SetNodeState {
+        let mark_lost = Kind::SetNodeState(SetNodeState {
             node: node(3).to_string(),
             state: NodeState::Lost.into(),
             accepts_loss: false,
         });
-        assert_eq!(apply(&mut cluster, lost, NOON_MS), None);
+        assert_eq!(apply(&mut cluster, mark_lost, NOON_MS), None);
         assert_eq!(apply(&mut cluster, raise(false), NOON_MS), None);
         assert_eq!(cluster.active_level, 2);
     }

@@ -1,5 +1,5 @@
-//! The meta shard's state machine: cluster id, nodes, replica ids and placement. Like the one in
-//! `shard`, it is pure.
+//! The meta shard's state machine: cluster id, nodes, replica ids and placement. Like the state
+//! machine in `shard`, it is pure.
 //!
 //! The entire state is a single row, initialized from the bootstrap plan. Every change increments
 //! the epoch. Nodes join and leave ([`nodes`]), and replicas move between them ([`moves`]). The ids
@@ -34,14 +34,14 @@ pub struct MetaShard;
 
 impl Machine for MetaShard {
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
-        let (applied_key, cluster_key) = (Key::Applied(txn.home()), Key::Cluster(txn.home()));
+        let (applied_key, cluster_key) = (Key::Applied(txn.prefix()), Key::Cluster(txn.prefix()));
         let mut applied: Applied = txn.hot(&applied_key)?.unwrap_or_default();
         applied.time_ms = applied.time_ms.max(batch.time_ms);
         applied.level = level_after(&applied, batch)?;
         txn.put_hot(&applied_key, applied.clone());
 
-        let before: ClusterState = txn.row(&cluster_key)?.unwrap_or_default();
-        let mut cluster = before.clone();
+        let old_cluster: ClusterState = txn.row(&cluster_key)?.unwrap_or_default();
+        let mut cluster = old_cluster.clone();
         let outcomes = batch.commands.iter();
         let outcomes = outcomes
             .map(|command| dispatch(&mut cluster, command, applied.time_ms))
@@ -52,7 +52,7 @@ impl Machine for MetaShard {
             checks_consistency: batch.commands.iter().any(is_consistency_check),
             ..Effects::default()
         };
-        if cluster != before {
+        if cluster != old_cluster {
             txn.put_row(&cluster_key, &cluster);
             effects.cluster = Some(cluster);
         }
@@ -65,7 +65,7 @@ impl Machine for MetaShard {
         _: Leap,
         _: Option<&str>,
     ) -> Result<Option<String>, Error> {
-        let key = Key::Cluster(txn.home());
+        let key = Key::Cluster(txn.prefix());
         if let Some(mut cluster) = txn.row::<ClusterState>(&key)? {
             recover(&mut cluster);
             txn.put_row(&key, &cluster);
@@ -78,9 +78,9 @@ impl Machine for MetaShard {
     }
 }
 
-/// The meta shard during recovery, together with any newer state that its node has seen. This
-/// ensures that a revoked token stays revoked, and that formats already in use by user shards stay
-/// active.
+/// The meta shard's state machine during recovery, together with any newer cluster state that its
+/// node has seen. This ensures that a revoked token stays revoked, and that formats already in use
+/// by user shards stay active.
 #[derive(Debug)]
 pub struct RecoveringMetaShard {
     /// `None` if the token was never rotated.
@@ -100,9 +100,9 @@ impl Machine for RecoveringMetaShard {
         leap: Leap,
         after: Option<&str>,
     ) -> Result<Option<String>, Error> {
-        let key = Key::Cluster(txn.home());
-        // Epochs cannot determine which is newer, because the tail of this log may never have been
-        // committed.
+        let key = Key::Cluster(txn.prefix());
+        // Epochs cannot be used to determine which cluster state is newer, because the tail of this
+        // log may never have been committed.
         if let Some(mut cluster) = txn.row::<ClusterState>(&key)? {
             if let Some(token) = &self.admin_token {
                 set_admin_token(&mut cluster, token);
@@ -114,10 +114,10 @@ impl Machine for RecoveringMetaShard {
     }
 }
 
-/// Resumes from an old copy of the cluster state. Nodes identify states by epoch, and rows on disk
-/// by replica id. Replicas may have moved since the copy was made, and their data on the old nodes
-/// is deleted. Therefore no node deletes a replica until the shard's leader has reported the
-/// current placement.
+/// Resumes from an old copy of the cluster state. Advances the epoch and the next replica id,
+/// because nodes identify cluster states by epoch, and rows on disk by replica id. Replicas may
+/// have moved since the copy was made, in which case their data on the old nodes has been deleted.
+/// Therefore no node deletes a replica until the shard's leader has reported the current placement.
 pub fn recover(cluster: &mut ClusterState) {
     cluster.epoch += LEAP_DISTANCE_MIN;
     cluster.next_replica += LEAP_DISTANCE_MIN;
@@ -188,7 +188,7 @@ fn bootstrap(cluster: &mut ClusterState, command: &Bootstrap) -> Outcome {
             ..placement::initial_state(plan)
         };
     }
-    // Nodes and placement may have changed since, so only the cluster ids are compared.
+    // Nodes and placement may have changed since bootstrap, so only the cluster ids are compared.
     if cluster.cluster_id == plan.cluster_id {
         done(false)
     } else {

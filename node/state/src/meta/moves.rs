@@ -2,7 +2,7 @@
 //! leader executes it and reports completion. A shard has at most one move at a time, and never has
 //! two replicas on one node except during an in-place replacement.
 
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 use roost_proto::storage::{
     CancelMove, ClusterState, FinishMove, Move, MoveOutcome, NodeState, Outcome, PauseMoves,
     PreferLeader, RecoverShard, Recovery, ReplicaPlacement, StartMove, outcome,
@@ -34,17 +34,17 @@ pub(super) fn start(cluster: &mut ClusterState, start: &StartMove) -> Outcome {
 }
 
 /// Handles a `StartMove` for a shard that already has a move. A duplicate command is a no-op. If
-/// the command reports that the new replica has failed, the move continues with a fresh one. If the
-/// move adds a replica, it may be changed to replace a non-voter instead.
+/// the command reports that the new replica has failed, the move continues with a fresh replica. A
+/// move that only adds a replica may be changed to replace a non-voter instead.
 fn update_existing(cluster: &mut ClusterState, index: usize, start: &StartMove) -> Outcome {
-    let current = replicas_mut(cluster, start.shard)
+    let replicas = replicas_mut(cluster, start.shard)
         .cloned()
         .unwrap_or_default();
-    let is_voter = voters(&current)
+    let is_voter = voters(&replicas)
         .iter()
         .any(|existing| existing.replica == start.from);
     let is_replaceable = !is_voter
-        && current
+        && replicas
             .iter()
             .any(|existing| existing.replica == start.from);
     let existing = &mut cluster.moves[index];
@@ -79,20 +79,20 @@ fn validate(cluster: &mut ClusterState, start: &StartMove) -> Result<(), (Code, 
     let Some(replicas) = replicas_mut(cluster, start.shard) else {
         return Err((Code::NotFound, "no such shard"));
     };
-    let old = replicas
+    let old_replica = replicas
         .iter()
-        .find(|existing| existing.replica == start.from);
-    if old.is_none() && start.from != 0 {
+        .find(|replica| replica.replica == start.from);
+    if old_replica.is_none() && start.from != 0 {
         return Err((Code::NotFound, "the shard has no such replica"));
     }
     // A corrupt replica is replaced in place, regardless of the node's state.
-    if old.is_some_and(|old| old.node == start.node) {
+    if old_replica.is_some_and(|old_replica| old_replica.node == start.node) {
         return Ok(());
     }
-    if old.is_none() && replicas.len() >= replicas_max {
+    if old_replica.is_none() && replicas.len() >= replicas_max {
         return Err((Code::AlreadyExists, "the shard is already fully replicated"));
     }
-    if replicas.iter().any(|existing| existing.node == start.node) {
+    if replicas.iter().any(|replica| replica.node == start.node) {
         return Err((Code::AlreadyExists, "the node has a replica of the shard"));
     }
     match state {
@@ -101,14 +101,14 @@ fn validate(cluster: &mut ClusterState, start: &StartMove) -> Result<(), (Code, 
     }
 }
 
-/// Requests cancellation of a move. Does nothing if the move has finished or has switched to
-/// another new replica.
+/// Requests cancellation of a move. Does nothing if the move has finished or has switched to a
+/// different target replica.
 pub(super) fn cancel(cluster: &mut ClusterState, cancel: &CancelMove) -> Outcome {
     let mut moves = cluster.moves.iter_mut();
-    let existing =
-        moves.find(|existing| (existing.shard, existing.to) == (cancel.shard, cancel.to));
-    if let Some(existing) = existing.filter(|existing| !existing.cancelled) {
-        existing.cancelled = true;
+    let active_move =
+        moves.find(|active_move| (active_move.shard, active_move.to) == (cancel.shard, cancel.to));
+    if let Some(active_move) = active_move.filter(|active_move| !active_move.cancelled) {
+        active_move.cancelled = true;
         cluster.epoch += 1;
     }
     done(false)
@@ -116,12 +116,12 @@ pub(super) fn cancel(cluster: &mut ClusterState, cancel: &CancelMove) -> Outcome
 
 pub(super) fn finish(cluster: &mut ClusterState, finish: &FinishMove) -> Outcome {
     let index = find_move(cluster, finish.shard);
-    let matches_report = |existing: &Move| {
-        let reported = (finish.from, finish.to, finish.was_cancelled);
-        (existing.from, existing.to, existing.cancelled) == reported
+    let matches_report = |active_move: &Move| {
+        let report = (finish.from, finish.to, finish.was_cancelled);
+        (active_move.from, active_move.to, active_move.cancelled) == report
     };
     // Nothing to do: the move has finished, never started, was canceled after the report was sent,
-    // or has switched to another new replica.
+    // or has switched to a different target replica.
     let Some(index) = index.filter(|index| matches_report(&cluster.moves[*index])) else {
         return done(false);
     };
@@ -130,18 +130,18 @@ pub(super) fn finish(cluster: &mut ClusterState, finish: &FinishMove) -> Outcome
     if finish.cancelled {
         return done(false);
     }
-    let new = ReplicaPlacement { replica: to, node };
+    let new_replica = ReplicaPlacement { replica: to, node };
     if let Some(replicas) = replicas_mut(cluster, finish.shard) {
-        replace_or_add(replicas, finish.from, new);
+        replace_or_add(replicas, finish.from, new_replica);
     }
     done(false)
 }
 
-/// Moves a replica to the front of its shard's placement. The replica must be a voter.
+/// Moves a replica to the front of its shard's replica list. The replica must be a voter.
 pub(super) fn prefer_leader(cluster: &mut ClusterState, prefer: &PreferLeader) -> Outcome {
     let replicas = replicas_mut(cluster, prefer.shard);
     let old_index = replicas.and_then(|replicas| {
-        let mut ids = voters(replicas).iter().map(|existing| existing.replica);
+        let mut ids = voters(replicas).iter().map(|voter| voter.replica);
         let index = ids.position(|id| id == prefer.replica)?;
         replicas[..=index].rotate_right(1);
         Some(index)
@@ -160,28 +160,29 @@ pub(super) fn prefer_leader(cluster: &mut ClusterState, prefer: &PreferLeader) -
 /// shard. The planner then adds any missing replicas.
 pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms: u64) -> Outcome {
     let mut shards = cluster.placement.iter();
-    let Some(before) = shards.find(|existing| existing.shard == recover.shard) else {
+    let Some(old_placement) = shards.find(|item| item.shard == recover.shard) else {
         return rejected(Code::NotFound, "no such shard");
     };
-    let current = before.replicas.iter().map(|existing| existing.replica);
+    let current = old_placement.replicas.iter().map(|item| item.replica);
     let moves = cluster.moves.iter();
-    let moves = moves.filter(|existing| existing.shard == recover.shard);
-    let used: Vec<u64> = current.chain(moves.map(|existing| existing.to)).collect();
+    let moves = moves.filter(|item| item.shard == recover.shard);
+    let known_ids: Vec<u64> = current.chain(moves.map(|item| item.to)).collect();
     let is_successor = |new: &&ReplicaPlacement| {
-        let mut used = used.iter();
-        used.any(|old| ReplicaId(new.replica).is_successor_of(ReplicaId(*old)))
+        let mut known_ids = known_ids.iter();
+        known_ids.any(|old| ReplicaId(new.replica).is_successor_of(ReplicaId(*old)))
     };
     let successor = recover.replicas.iter().find(is_successor);
-    if successor.is_none() && !before.is_outdated {
-        let mut reported = recover.replicas.iter();
-        return if reported.any(|existing| used.contains(&existing.replica)) {
+    if successor.is_none() && !old_placement.is_outdated {
+        let mut reported_replicas = recover.replicas.iter();
+        return if reported_replicas.any(|item| known_ids.contains(&item.replica)) {
             done(false)
         } else {
             rejected(Code::NotFound, "the shard has no such replica")
         };
     }
-    let mut reported = recover.replicas.iter();
-    if recover.replicas.is_empty() || !reported.all(|new| member_mut(cluster, &new.node).is_some())
+    let mut reported_replicas = recover.replicas.iter();
+    if recover.replicas.is_empty()
+        || !reported_replicas.all(|new| member_mut(cluster, &new.node).is_some())
     {
         return rejected(
             Code::Unavailable,
@@ -199,19 +200,17 @@ pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms
     }
     let replicas_max = cluster.replication_factor as usize;
     let mut shards = cluster.placement.iter_mut();
-    if let Some(current) = shards.find(|existing| existing.shard == recover.shard) {
+    if let Some(current) = shards.find(|item| item.shard == recover.shard) {
         current.is_outdated = false;
         current.replicas.clear();
         for new in &recover.replicas {
-            let mut nodes = current.replicas.iter().map(|existing| &existing.node);
+            let mut nodes = current.replicas.iter().map(|item| &item.node);
             if nodes.all(|node| *node != new.node) && current.replicas.len() < replicas_max {
                 current.replicas.push(new.clone());
             }
         }
     }
-    cluster
-        .moves
-        .retain(|existing| existing.shard != recover.shard);
+    cluster.moves.retain(|item| item.shard != recover.shard);
     cluster.epoch += 1;
     done(false)
 }
@@ -228,12 +227,12 @@ fn find_move(cluster: &ClusterState, shard: u32) -> Option<usize> {
     cluster
         .moves
         .iter()
-        .position(|existing| existing.shard == shard)
+        .position(|active_move| active_move.shard == shard)
 }
 
 fn replicas_mut(cluster: &mut ClusterState, shard: u32) -> Option<&mut Vec<ReplicaPlacement>> {
     let mut shards = cluster.placement.iter_mut();
-    let placement = shards.find(|existing| existing.shard == shard)?;
+    let placement = shards.find(|entry| entry.shard == shard)?;
     Some(&mut placement.replicas)
 }
 

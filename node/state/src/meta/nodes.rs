@@ -1,6 +1,6 @@
 //! Cluster membership: nodes join, update their records, change state, and leave.
 
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_proto::storage::{
     ClusterState, JoinNode, Member, NodeRecord, NodeState, Outcome, RetireNode, SetNodeState,
     UpdateNode,
@@ -53,8 +53,8 @@ pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
 /// not lost.
 fn find_conflict(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static str> {
     let members = cluster.nodes.iter();
-    let live = members.filter(|other| other.state() != NodeState::Lost);
-    let records = live.filter_map(|other| other.record.as_ref());
+    let live_members = members.filter(|other| other.state() != NodeState::Lost);
+    let records = live_members.filter_map(|other| other.record.as_ref());
     let others: Vec<_> = records.filter(|other| other.id != node.id).collect();
     if others.iter().any(|other| other.name == node.name) {
         return Some("another node of the cluster has this name");
@@ -65,8 +65,8 @@ fn find_conflict(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static s
     is_taken.then_some("peer address is already in use by another node")
 }
 
-/// Stores a node's self-reported record. A node that is missing because the meta shard was
-/// recovered from an older copy rejoins.
+/// Stores a node's self-reported record. If the node is unknown because the meta shard was
+/// recovered from an older copy, the node rejoins.
 pub(super) fn update(cluster: &mut ClusterState, update: &UpdateNode) -> Outcome {
     match &update.node {
         Some(node) if member_mut(cluster, &node.id).is_some() => put_record(cluster, node),
@@ -78,32 +78,32 @@ fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
     if let Err(rejection) = feature_levels::check_supported(cluster, node) {
         return rejection;
     }
-    let Some(existing) = member_mut(cluster, &node.id) else {
+    let Some(member) = member_mut(cluster, &node.id) else {
         return unknown_node();
     };
-    if existing.record.as_ref() != Some(node) {
-        existing.record = Some(node.clone());
+    if member.record.as_ref() != Some(node) {
+        member.record = Some(node.clone());
         feature_levels::reset_delay_if_lagging(cluster);
         cluster.epoch += 1;
     }
     done(false)
 }
 
-/// Changes a node's state. *Lost* is final: the node's replicas are rebuilt from the others, so its
-/// disk may be missing messages and votes. The change is rejected if any shard could not rebuild
-/// its replica, unless the command accepts the loss.
+/// Changes a node's state. *Lost* is final: the node's replicas are rebuilt from other nodes, so
+/// its disk may be missing messages and votes. The change is rejected if any shard could not
+/// rebuild its replica, unless the command accepts the loss.
 pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outcome {
     let state = set.state();
     if state == NodeState::Unspecified {
         return rejected(Code::Invalid, "missing node state");
     }
-    let Some(before) = member_mut(cluster, &set.node).map(|existing| existing.state()) else {
+    let Some(old_state) = member_mut(cluster, &set.node).map(|member| member.state()) else {
         return unknown_node();
     };
-    if before == state {
+    if old_state == state {
         return done(false);
     }
-    if before == NodeState::Lost {
+    if old_state == NodeState::Lost {
         return rejected(Code::Forbidden, DISK_LOST);
     }
     if state == NodeState::Lost
@@ -117,8 +117,8 @@ pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outco
         );
         return rejected(Code::Forbidden, &reason);
     }
-    if let Some(existing) = member_mut(cluster, &set.node) {
-        existing.set_state(state);
+    if let Some(member) = member_mut(cluster, &set.node) {
+        member.set_state(state);
         cluster.epoch += 1;
     }
     done(false)
@@ -130,7 +130,7 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
     if cluster.retired.contains(id) {
         return done(false);
     }
-    match member_mut(cluster, id).map(|existing| existing.state()) {
+    match member_mut(cluster, id).map(|item| item.state()) {
         None => return unknown_node(),
         Some(NodeState::Leaving | NodeState::Lost) => {}
         Some(_) => return rejected(Code::Forbidden, "the node is neither leaving nor lost"),
@@ -139,7 +139,7 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
     if replicas.any(|replica| replica.node == *id) {
         return rejected(Code::Unavailable, "the node still holds replicas");
     }
-    if cluster.moves.iter().any(|existing| existing.node == *id) {
+    if cluster.moves.iter().any(|item| item.node == *id) {
         return rejected(Code::Unavailable, "a replica is still moving to the node");
     }
     cluster

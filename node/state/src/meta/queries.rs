@@ -1,6 +1,6 @@
 //! Cluster state queries shared by several commands.
 
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::storage::{ClusterState, Member, NodeState, ReplicaPlacement};
 
 use crate::placement::{keeps_majority, voters};
@@ -12,8 +12,8 @@ pub(super) fn member_mut<'c>(cluster: &'c mut ClusterState, id: &str) -> Option<
 
 /// Whether the node's disk is marked as lost.
 pub(super) fn is_lost(cluster: &ClusterState, id: &str) -> bool {
-    let mut lost = cluster.nodes.iter();
-    lost.any(|member| member.state() == NodeState::Lost && has_id(member, id))
+    let mut members = cluster.nodes.iter();
+    members.any(|member| member.state() == NodeState::Lost && has_id(member, id))
 }
 
 fn has_id(member: &Member, id: &str) -> bool {
@@ -34,27 +34,27 @@ pub(super) fn replace_or_add(
 
 /// Returns the first shard that would lose its majority of voters if this node were also lost.
 ///
-/// During a move, either the old or the new set of voters may be in effect, so both need a
+/// During a move, either the old or the new set of voters may be in effect, so both sets need a
 /// majority. A replica that is being replaced in place is corrupt and does not count.
 pub(super) fn shard_losing_majority(cluster: &ClusterState, node: &str) -> Option<ShardId> {
-    let loses_majority = |replicas: &[ReplicaPlacement], corrupt: u64| {
+    let loses_majority = |replicas: &[ReplicaPlacement], corrupt_id: u64| {
         let is_unavailable = |candidate: &ReplicaPlacement| {
             candidate.node == node
-                || candidate.replica == corrupt
+                || candidate.replica == corrupt_id
                 || is_lost(cluster, &candidate.node)
         };
         let mut voters = voters(replicas).iter();
         voters.any(|candidate| candidate.node == node) && !keeps_majority(replicas, is_unavailable)
     };
     let mut shards = cluster.placement.iter();
-    let found = shards.find(|shard| {
+    let affected_shard = shards.find(|shard| {
         let mut moves = cluster.moves.iter();
         let Some(active_move) = moves.find(|candidate| candidate.shard == shard.shard) else {
             return loses_majority(&shard.replicas, 0);
         };
-        let mut current = shard.replicas.iter();
-        let is_corrupt =
-            current.any(|old| old.replica == active_move.from && old.node == active_move.node);
+        let mut current_replicas = shard.replicas.iter();
+        let is_corrupt = current_replicas
+            .any(|old| old.replica == active_move.from && old.node == active_move.node);
         let mut after_move = shard.replicas.clone();
         let (replica, node) = (active_move.to, active_move.node.clone());
         replace_or_add(
@@ -67,5 +67,5 @@ pub(super) fn shard_losing_majority(cluster: &ClusterState, node: &str) -> Optio
             if is_corrupt { active_move.from } else { 0 },
         ) || loses_majority(&after_move, 0)
     });
-    found.map(|shard| ShardId(shard.shard))
+    affected_shard.map(|shard| ShardId(shard.shard))
 }

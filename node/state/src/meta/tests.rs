@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
-use roost_base::types::{NodeId, ReplicaId};
+use roost_base::ids::{NodeId, ReplicaId};
 use roost_proto::storage::{
     CancelMove, FinishMove, JoinNode, NodeRecord, NodeState, PauseMoves, Plan, PreferLeader,
     RecoverShard, ReplicaPlacement, RetireNode, SetNodeState, StartMove, UpdateNode, outcome,
@@ -11,11 +11,11 @@ use roost_proto::storage::{
 
 use super::*;
 use crate::placement::plan;
-use crate::storage::keys::Home;
+use crate::storage::keys::StatePrefix;
 use crate::storage::memory::MemoryStore;
-use crate::storage::{Batch as Writes, Store as _};
+use crate::storage::{Batch as WriteBatch, Store as _};
 
-const HOME: Home = Home {
+const STATE_PREFIX: StatePrefix = StatePrefix {
     replica: ReplicaId(1),
     generation: 1,
 };
@@ -56,11 +56,11 @@ impl Meta {
             commands: vec![Command { command }],
             ..Batch::default()
         };
-        let mut txn = Txn::new(&self.0, HOME);
-        let mut applied = MetaShard.apply(&mut txn, &batch).unwrap();
-        self.0.write(Writes(txn.into_ops())).unwrap();
-        let outcome = applied.outcomes.remove(0).outcome.unwrap();
-        (outcome, applied.effects.cluster)
+        let mut txn = Txn::new(&self.0, STATE_PREFIX);
+        let mut batch_outcome = MetaShard.apply(&mut txn, &batch).unwrap();
+        self.0.write(WriteBatch(txn.into_ops())).unwrap();
+        let outcome = batch_outcome.outcomes.remove(0).outcome.unwrap();
+        (outcome, batch_outcome.effects.cluster)
     }
 
     /// Applies a command and asserts that it changes the cluster state.
@@ -81,8 +81,8 @@ impl Meta {
     }
 
     fn state(&self) -> ClusterState {
-        Txn::new(&self.0, HOME)
-            .row(&Key::Cluster(HOME))
+        Txn::new(&self.0, STATE_PREFIX)
+            .row(&Key::Cluster(STATE_PREFIX))
             .unwrap()
             .unwrap()
     }
@@ -134,8 +134,8 @@ fn finish(from: u64, to: u64, cancelled: bool) -> Kind {
 fn replica_on(cluster: &ClusterState, seed: u8) -> Option<u64> {
     let mut replicas = cluster.placement[0].replicas.iter();
     replicas
-        .find(|existing| existing.node == id(seed))
-        .map(|existing| existing.replica)
+        .find(|entry| entry.node == id(seed))
+        .map(|entry| entry.replica)
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn join_is_idempotent_and_requires_unique_name_and_address() {
         Some(Code::Invalid),
         "missing id"
     );
-    // A new node may reuse the address of a lost one.
+    // A new node may reuse the address of a lost node.
     meta.apply_changed(set_state(2, NodeState::Lost));
     assert_eq!(meta.apply_changed(join_as(&same_address)).nodes.len(), 5);
 }
@@ -200,7 +200,7 @@ fn join_is_idempotent_and_requires_unique_name_and_address() {
 #[test]
 fn node_updates_its_record() {
     let meta = Meta::with_nodes(3);
-    let readdressed = NodeRecord {
+    let updated_record = NodeRecord {
         peer_address: "10.0.0.1:7500".to_owned(),
         ..record(2)
     };
@@ -209,41 +209,45 @@ fn node_updates_its_record() {
             node: Some(node.clone()),
         })
     };
-    let cluster = meta.apply_changed(update(&readdressed));
+    let cluster = meta.apply_changed(update(&updated_record));
     assert_eq!(cluster.epoch, 2);
     let mut records = cluster.nodes.iter().filter_map(|node| node.record.as_ref());
-    assert!(records.any(|record| *record == readdressed));
-    assert_eq!(meta.apply_unchanged(update(&readdressed)), None);
+    assert!(records.any(|record| *record == updated_record));
+    assert_eq!(meta.apply_unchanged(update(&updated_record)), None);
 }
 
 /// Regression: the meta shard was recovered from a copy that predated several moves and a join.
-/// Nodes then deleted the replicas that were missing from that state.
+/// Nodes then deleted the replicas that were missing from the recovered cluster state.
 #[test]
 fn recovered_meta_shard_learns_placement_from_leaders() {
     let meta = Meta::with_nodes(3);
     let old = meta.state().placement[0].replicas.clone();
-    let mut txn = Txn::new(&meta.0, HOME);
+    let mut txn = Txn::new(&meta.0, STATE_PREFIX);
     assert_eq!(
         MetaShard
             .renumber(&mut txn, crate::shard::Leap::recovery(0), None)
             .unwrap(),
         None
     );
-    meta.0.write(Writes(txn.into_ops())).unwrap();
+    meta.0.write(WriteBatch(txn.into_ops())).unwrap();
     assert!(
         meta.state().epoch > LEAP_DISTANCE_MIN && meta.state().next_replica > LEAP_DISTANCE_MIN
     );
-    let moved = ReplicaPlacement {
+    let moved_replica = ReplicaPlacement {
         replica: 99,
         node: id(4),
     };
     let is_retained = |replica| {
         let placement = &meta.state().placement[0];
-        placement.is_outdated || placement.replicas.iter().any(|it| it.replica == replica)
+        placement.is_outdated
+            || placement
+                .replicas
+                .iter()
+                .any(|entry| entry.replica == replica)
     };
     assert!(is_retained(99) && is_retained(old[0].replica));
 
-    let current = vec![old[1].clone(), old[2].clone(), moved];
+    let current = vec![old[1].clone(), old[2].clone(), moved_replica];
     let report = || {
         Kind::RecoverShard(RecoverShard {
             shard: 0,
@@ -257,9 +261,12 @@ fn recovered_meta_shard_learns_placement_from_leaders() {
     );
     let node = Some(record(4));
     meta.apply_changed(Kind::UpdateNode(UpdateNode { node }));
-    let reported = meta.apply_changed(report());
+    let reported_state = meta.apply_changed(report());
     assert_eq!(
-        (&reported.placement[0].replicas, reported.recoveries.len()),
+        (
+            &reported_state.placement[0].replicas,
+            reported_state.recoveries.len()
+        ),
         (&current, 0)
     );
     assert!(is_retained(99) && !is_retained(old[0].replica));
@@ -344,7 +351,7 @@ fn losing_majority_requires_accepting_loss() {
     meta.apply_changed(Kind::SetNodeState(accept_loss));
 }
 
-/// With two replicas only the first votes, so the second may be lost.
+/// With two replicas, only the first is a voter, so the node of the second may be marked as lost.
 #[test]
 fn non_voter_can_be_marked_lost() {
     let meta = Meta::with_nodes(1);
@@ -362,7 +369,7 @@ fn non_voter_can_be_marked_lost() {
 /// replaced in place is corrupt.
 #[test]
 fn majority_check_accounts_for_active_moves() {
-    for (to_node, rejected) in [(2, Some(Code::Forbidden)), (4, None)] {
+    for (to_node, expected_code) in [(2, Some(Code::Forbidden)), (4, None)] {
         let meta = Meta::with_nodes(3);
         meta.apply_changed(join(4));
         let from = replica_on(&meta.state(), 2).unwrap();
@@ -372,8 +379,8 @@ fn majority_check_accounts_for_active_moves() {
             outcome::Outcome::Rejected(error) => Some(error.code()),
             _ => None,
         };
-        assert_eq!(outcome, rejected, "to node {to_node}");
-        if rejected.is_none() {
+        assert_eq!(outcome, expected_code, "to node {to_node}");
+        if expected_code.is_none() {
             assert_eq!(
                 meta.apply_unchanged(set_state(4, NodeState::Lost)),
                 Some(Code::Forbidden)
@@ -444,8 +451,8 @@ fn adds_replicas_one_at_a_time() {
     }
 }
 
-/// A non-voter dies while a third replica is being added. The third replaces it, because a group of
-/// three would wait for the dead one.
+/// A non-voter dies while a third replica is being added. The third replica replaces it, because a
+/// group of three would wait for the dead replica.
 #[test]
 fn incoming_replica_replaces_failed_non_voter() {
     let meta = Meta::with_nodes(1);
@@ -484,7 +491,7 @@ fn incoming_replica_replaces_failed_non_voter() {
 }
 
 /// During an in-place replacement, the new replica fails before the move finishes, so the move
-/// continues with a third.
+/// continues with a third replica.
 #[test]
 fn failed_replacement_is_replaced_again() {
     let meta = Meta::with_nodes(3);
@@ -494,7 +501,8 @@ fn failed_replacement_is_replaced_again() {
     let cluster = meta.apply_changed(start(second, 2));
     let third = second + 1;
     assert_eq!((cluster.moves[0].from, cluster.moves[0].to), (old, third));
-    // A leader that does not yet know about the third replica reports the second.
+    // A leader that does not yet know about the third replica reports the move to the second
+    // replica as finished.
     assert_eq!(meta.apply_unchanged(finish(old, second, false)), None);
     let cluster = meta.apply_changed(finish(old, third, false));
     assert_eq!(replica_on(&cluster, 2), Some(third));
@@ -603,9 +611,9 @@ proptest! {
     }
 }
 
-/// Regression: a leader finished a move and was replaced. The move was canceled, and the next
-/// leader removed the new replica. The first report then arrived, leaving a non-member in the
-/// placement. Found by the search in `node::moves`.
+/// Regression: a leader finished a move and then lost leadership. The move was canceled, and the
+/// next leader removed the new replica. The first leader's report then arrived, leaving a
+/// non-member in the placement. Found by the search in `node::moves`.
 #[test]
 fn ignores_report_sent_before_cancellation() {
     let meta = Meta::with_nodes(1);
@@ -636,13 +644,13 @@ fn recovered_shard_has_one_replica() {
         replica: ReplicaId(replicas[1].replica).successor().0,
         ..replicas[1].clone()
     };
-    let recovered = meta.apply_changed(recover(successor.replica));
+    let recovered_state = meta.apply_changed(recover(successor.replica));
     assert_eq!(
-        recovered.placement[0].replicas,
+        recovered_state.placement[0].replicas,
         std::slice::from_ref(&successor)
     );
-    assert_eq!(recovered.moves, []);
-    assert_eq!(recovered.recoveries.len(), 1);
+    assert_eq!(recovered_state.moves, []);
+    assert_eq!(recovered_state.recoveries.len(), 1);
     assert_eq!(meta.apply_unchanged(recover(successor.replica)), None);
     let copy = meta.apply_changed(start(0, 4));
     assert_eq!(copy.moves.len(), 1);
@@ -657,8 +665,8 @@ fn pauses_and_resumes_moves() {
     assert!(!meta.apply_changed(pause(false)).moves_paused);
 }
 
-/// Regression: a node that joined before the plan was recorded preempted it, leaving the cluster
-/// without shards.
+/// Regression: a node that joined before the bootstrap plan was recorded preempted the plan,
+/// leaving the cluster without shards.
 #[test]
 fn rejects_commands_before_bootstrap() {
     let meta = Meta(MemoryStore::new());
@@ -679,15 +687,15 @@ fn rejects_commands_before_bootstrap() {
 fn recovery_does_not_restore_revoked_token() {
     let token = AdminToken::from_random([7; 32]);
     let meta = Meta::with_nodes(3);
-    let mut txn = Txn::new(&meta.0, HOME);
-    let recovering = RecoveringMetaShard {
+    let mut txn = Txn::new(&meta.0, STATE_PREFIX);
+    let machine = RecoveringMetaShard {
         admin_token: Some(token.clone()),
         active_level: 2,
     };
-    recovering
+    machine
         .renumber(&mut txn, crate::shard::Leap::recovery(0), None)
         .unwrap();
-    let cluster: ClusterState = txn.row(&Key::Cluster(HOME)).unwrap().unwrap();
+    let cluster: ClusterState = txn.row(&Key::Cluster(STATE_PREFIX)).unwrap().unwrap();
     assert_eq!(
         (cluster.epoch, cluster.active_level),
         (1 + LEAP_DISTANCE_MIN, 2)

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_proto::storage::{ClusterState, Member, NodeRecord, NodeState, Plan};
 
 use super::planner::{Node, initial_placement};
@@ -51,12 +51,12 @@ pub fn plan(
     }
     nodes.sort_by(|a, b| a.id.cmp(&b.id));
     let zones = nodes.iter().map(|node| node.zone.clone());
-    let healthy: Vec<Node> = ids
+    let planner_nodes: Vec<Node> = ids
         .into_iter()
         .zip(zones)
         .map(|(id, zone)| Node::new(id, zone))
         .collect();
-    let placement = initial_placement(&healthy, shards, replication_factor);
+    let placement = initial_placement(&planner_nodes, shards, replication_factor);
     let replicas = placement.iter().flat_map(|shard| &shard.replicas);
     let last_replica = replicas.map(|replica| replica.replica).max();
     let levels = nodes.iter().map(|node| node.feature_level);

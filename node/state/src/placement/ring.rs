@@ -7,7 +7,7 @@
 use std::hash::{Hash, Hasher};
 
 use consistent_hash::{Node, RingHash, StaticHashRing};
-use roost_base::types::{NodeId, ShardId};
+use roost_base::ids::{NodeId, ShardId};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -80,9 +80,9 @@ impl RingHash for ExplicitHash {
     }
 }
 
-/// A hasher that buffers its input. The keys write only byte slices, so it sees exactly the
-/// documented bytes. They fit inline; allocating would more than double the time to build a large
-/// ring.
+/// A hasher that buffers its input. The keys write only byte slices, so the hasher sees exactly the
+/// documented bytes. The buffer is stored inline, because allocating would more than double the
+/// time to build a large ring.
 #[derive(Default)]
 struct BufferedHasher(SmallVec<[u8; 24]>);
 
@@ -120,12 +120,12 @@ mod tests {
     #[test]
     fn preference_is_complete_and_stable_after_node_loss() {
         let nodes: Vec<_> = (1..=5).map(|n| NodeId::from_random([n; 16])).collect();
-        let (all, fewer) = (Ring::new(&nodes), Ring::new(&nodes[1..]));
+        let (full_ring, reduced_ring) = (Ring::new(&nodes), Ring::new(&nodes[1..]));
         for shard in (0..64).map(ShardId) {
-            let mut order: Vec<_> = all.preference(shard).collect();
+            let mut order: Vec<_> = full_ring.preference(shard).collect();
             assert_eq!(order.len(), 5);
             order.retain(|node| *node != nodes[0]);
-            assert_eq!(order, fewer.preference(shard).collect::<Vec<_>>());
+            assert_eq!(order, reduced_ring.preference(shard).collect::<Vec<_>>());
         }
     }
 }

@@ -37,7 +37,7 @@ struct Disk {
     unsynced: Vec<Batch>,
     syncs: u64,
     /// Whether the process has crashed, after which none of its writes reach the disk.
-    crashed: bool,
+    has_crashed: bool,
     syncs_blocked: bool,
     syncs_fail: bool,
     syncs_skipped: bool,
@@ -50,21 +50,21 @@ impl MemoryStore {
         Self::default()
     }
 
-    /// Simulates a process crash in which only the first `keep` unsynced batches survive. This
-    /// handle and its clones fail from then on. Returns the next process's handle, with sync faults
-    /// cleared.
+    /// Simulates a process crash in which only the first `surviving_batches` unsynced batches
+    /// survive. This handle and its clones fail from then on. Returns the next process's handle,
+    /// with sync faults cleared.
     #[must_use]
-    pub fn crash(&self, keep: usize) -> Self {
+    pub fn crash(&self, surviving_batches: usize) -> Self {
         let mut disk = self.shared.disk.lock();
-        disk.crashed = true;
+        disk.has_crashed = true;
         self.shared.unblocked.notify_all();
         let mut next = Disk {
             durable: disk.durable.clone(),
             visible: disk.durable.clone(),
             ..Disk::default()
         };
-        next.visible.flipped = disk.visible.flipped.clone();
-        for batch in disk.unsynced.iter().take(keep) {
+        next.visible.flipped_keys = disk.visible.flipped_keys.clone();
+        for batch in disk.unsynced.iter().take(surviving_batches) {
             next.visible.apply(batch);
             next.unsynced.push(batch.clone());
         }
@@ -116,12 +116,12 @@ impl MemoryStore {
     pub fn flip_bit(&self, column: Column, key: &[u8]) {
         let key = Bytes::copy_from_slice(key);
         let mut disk = self.shared.disk.lock();
-        Arc::make_mut(&mut disk.visible.flipped).insert((column, key));
+        Arc::make_mut(&mut disk.visible.flipped_keys).insert((column, key));
     }
 
     fn lock_if_alive(&self, action: &'static str) -> Result<MutexGuard<'_, Disk>, Error> {
         let disk = self.shared.disk.lock();
-        if disk.crashed {
+        if disk.has_crashed {
             Err(io_error(action, "this process has crashed"))
         } else {
             Ok(disk)
@@ -153,11 +153,11 @@ impl Store for MemoryStore {
     fn sync(&self) -> Result<(), Error> {
         let mut disk = self.lock_if_alive("syncing")?;
         // A sync does not cover batches that are written while it hangs.
-        let covered = disk.unsynced.len();
-        while disk.syncs_blocked && !disk.crashed {
+        let batch_count = disk.unsynced.len();
+        while disk.syncs_blocked && !disk.has_crashed {
             self.shared.unblocked.wait(&mut disk);
         }
-        if disk.crashed || disk.syncs_fail {
+        if disk.has_crashed || disk.syncs_fail {
             return Err(io_error("syncing", "injected disk failure"));
         }
         disk.syncs += 1;
@@ -165,8 +165,8 @@ impl Store for MemoryStore {
             return Ok(());
         }
         // A concurrent sync may have persisted some of these batches.
-        let covered = covered.min(disk.unsynced.len());
-        let batches: Vec<Batch> = disk.unsynced.drain(..covered).collect();
+        let batch_count = batch_count.min(disk.unsynced.len());
+        let batches: Vec<Batch> = disk.unsynced.drain(..batch_count).collect();
         for batch in &batches {
             disk.durable.apply(batch);
         }
@@ -195,7 +195,7 @@ struct View {
     node: Arc<Map>,
     log: Arc<Map>,
     state: Arc<Map>,
-    flipped: Arc<BTreeSet<(Column, Bytes)>>,
+    flipped_keys: Arc<BTreeSet<(Column, Bytes)>>,
 }
 
 impl View {
@@ -220,10 +220,10 @@ impl View {
             match op {
                 Op::Put(column, key, value) => {
                     self.clear_bit_flip(*column, key);
-                    let before = self.map_mut(*column).insert(key.clone(), value.clone());
+                    let old_value = self.map_mut(*column).insert(key.clone(), value.clone());
                     let is_set_once = *column == Column::State && is_write_once(key);
                     assert!(
-                        !is_set_once || before.is_none(),
+                        !is_set_once || old_value.is_none(),
                         "an entry, receipt or outbox row was written twice: RocksDB would delete \
                          only its last value"
                     );
@@ -233,8 +233,8 @@ impl View {
                 }
                 Op::DeleteRange(column, range) => {
                     let map = self.map_mut(*column);
-                    let deleted: Vec<Bytes> = keys_in(map, range).cloned().collect();
-                    for key in deleted {
+                    let deleted_keys: Vec<Bytes> = keys_in(map, range).cloned().collect();
+                    for key in deleted_keys {
                         map.remove(&key);
                     }
                 }
@@ -243,8 +243,8 @@ impl View {
     }
 
     fn clear_bit_flip(&mut self, column: Column, key: &Bytes) {
-        if !self.flipped.is_empty() {
-            Arc::make_mut(&mut self.flipped).remove(&(column, key.clone()));
+        if !self.flipped_keys.is_empty() {
+            Arc::make_mut(&mut self.flipped_keys).remove(&(column, key.clone()));
         }
     }
 
@@ -258,15 +258,15 @@ impl View {
     }
 
     fn read_value(&self, column: Column, key: &Bytes, value: &Bytes) -> Bytes {
-        if self.flipped.is_empty() || !self.flipped.contains(&(column, key.clone())) {
+        if self.flipped_keys.is_empty() || !self.flipped_keys.contains(&(column, key.clone())) {
             return value.clone();
         }
-        let mut corrupted = value.to_vec();
-        let middle = corrupted.len() / 2;
-        if let Some(byte) = corrupted.get_mut(middle) {
+        let mut corrupt_value = value.to_vec();
+        let middle = corrupt_value.len() / 2;
+        if let Some(byte) = corrupt_value.get_mut(middle) {
             *byte ^= 1;
         }
-        corrupted.into()
+        corrupt_value.into()
     }
 }
 
@@ -411,10 +411,10 @@ mod tests {
         store.write(batch).unwrap();
         for (start, end) in [(0, 0), (5, 4), (0, 16), (7, 23), (7, 24), (0, 200)] {
             let rows = read_numbered(&store, start..end, key);
-            let found: Vec<Bytes> = rows.map(|row| row.unwrap().0).collect();
+            let actual: Vec<Bytes> = rows.map(|row| row.unwrap().0).collect();
             let expected = (start..end.min(100)).filter(|number| number % 3 != 0);
             assert_eq!(
-                found,
+                actual,
                 expected.map(key).collect::<Vec<_>>(),
                 "{start}..{end}"
             );
@@ -452,13 +452,13 @@ mod tests {
             let store = store.clone();
             std::thread::spawn(move || store.sync())
         };
-        let released = sync();
+        let released_sync = sync();
         store.block_syncs(false);
-        released.join().unwrap().unwrap();
+        released_sync.join().unwrap().unwrap();
         assert_eq!(store.unsynced(), 0);
         store.block_syncs(true);
-        let killed = sync();
+        let killed_sync = sync();
         let _next = store.crash(0);
-        assert!(killed.join().unwrap().is_err());
+        assert!(killed_sync.join().unwrap().is_err());
     }
 }

@@ -1,10 +1,11 @@
-//! A node's store: one ordered key-value store with three columns, shared by all of its replicas.
+//! A node's store: one ordered key-value store with three column families, shared by all of the
+//! node's replicas.
 //!
 //! The interface is deliberately small (write a batch, sync, get, scan, snapshot) because it has
 //! two implementations: `rocks` for real nodes, and `memory` for tests that run a whole cluster in
 //! one thread. `memory` loses unsynced writes on a crash. A write is visible immediately but
-//! durable only after [`Store::sync`]. After a crash, the store holds a prefix of all batches in
-//! write order. Only the node's `syncer` calls `sync`.
+//! durable only after [`Store::sync`]. A crash may lose the most recent batches, but a batch
+//! survives only if all earlier batches do. Only the node's `syncer` calls `sync`.
 
 pub mod keys;
 pub mod memory;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// A separate key space within the store.
+/// A column family: a separate key space within the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Column {
     /// Node metadata: its identity, the cluster plan and its replicas.
@@ -79,7 +80,7 @@ pub enum Error {
         /// The engine's error message.
         message: String,
     },
-    /// A value does not match its checksum. Such a row is never returned and never
+    /// A value does not match its checksum. A corrupt row is never returned and never
     /// garbage-collected.
     #[error("corrupt {what}: {detail}; the replica stops and must be replaced")]
     Corrupt {
@@ -110,7 +111,7 @@ pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Error>> + Sen
 /// cheaper, because it keeps its position in each file.
 pub const POINT_LOOKUPS_MAX: u64 = 16;
 
-/// Reads rows of the state column whose keys differ only by a number, in numeric order.
+/// Reads rows of the state column family whose keys differ only by a number, in numeric order.
 pub fn read_numbered<'a>(
     read: &'a dyn Read,
     numbers: Range<u64>,
@@ -165,7 +166,7 @@ pub struct PurgeStats {
 pub struct StoreUsage {
     /// Bytes of table file blocks cached in memory.
     pub block_cache_bytes: u64,
-    /// Bytes of memory used by writes that are not yet in a table file, across all columns.
+    /// Bytes of memory used by writes that are not yet in a table file, across all column families.
     pub write_buffer_bytes: u64,
     /// Total size of the write-ahead log files.
     pub wal_bytes: u64,

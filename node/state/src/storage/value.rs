@@ -77,8 +77,8 @@ pub fn decode_raw(row_kind: &'static str, key: &[u8], value: Bytes) -> Result<By
             "value is too short to hold a checksum".to_owned(),
         ));
     };
-    let (checked, stored) = value.split_at(payload_end);
-    if stored != checksum(key, checked) && !failpoints::on(Failpoint::RowUnchecked) {
+    let (content, stored_checksum) = value.split_at(payload_end);
+    if stored_checksum != checksum(key, content) && !failpoints::on(Failpoint::RowUnchecked) {
         return Err(corrupt(row_kind, "checksum mismatch".to_owned()));
     }
     match value[0] {
@@ -100,8 +100,8 @@ fn write(key: &[u8], payload_bytes: usize, payload: impl FnOnce(&mut BytesMut)) 
     value.freeze()
 }
 
-fn checksum(key: &[u8], checked: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    crc32c::crc32c_append(crc32c::crc32c(key), checked).to_be_bytes()
+fn checksum(key: &[u8], content: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    crc32c::crc32c_append(crc32c::crc32c(key), content).to_be_bytes()
 }
 
 fn corrupt(row_kind: &'static str, detail: String) -> Error {

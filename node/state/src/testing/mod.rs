@@ -2,10 +2,10 @@
 
 #![allow(clippy::new_without_default, clippy::unwrap_used, missing_docs)]
 
-pub mod erasure;
-pub mod harness;
+pub mod erasure_fixture;
+pub mod shard_fixture;
 
-use roost_base::types::{NodeId, ShardId};
+use roost_base::ids::{NodeId, ShardId};
 use roost_proto::storage::{AddDevice, Limits, Send, SendItem, command};
 use roost_proto::v1::Kind;
 

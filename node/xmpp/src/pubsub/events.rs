@@ -1,9 +1,9 @@
 //! Event messages, which notify a client of what other users have published (XEP-0163, section 4).
 //!
-//! These reads do not count against the user's rate limit. They involve only contacts, who could
-//! otherwise exhaust the user's budget by publishing.
+//! The reads that build these events do not count against the user's rate limit. They involve only
+//! contacts, who could otherwise exhaust the user's budget by publishing.
 
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_messaging::accounts::Identity;
 use roost_messaging::accounts::pubsub::PROFILE_TOPIC;
 use roost_proto::peer::{Published, PublishedItem, ReadPublished};
@@ -44,7 +44,7 @@ pub(crate) async fn latest_item_events(
         topics: published,
         profile,
     } = result.unwrap_or_default();
-    let notifying = published.into_iter().filter(|topic| {
+    let notifying_topics = published.into_iter().filter(|topic| {
         let options = topic.options.unwrap_or(TOPIC_DEFAULT);
         !options.is_quiet && !topic.items.is_empty()
     });
@@ -53,7 +53,7 @@ pub(crate) async fn latest_item_events(
         let item = profile::topic_item(topic, &profile)?;
         Some(items_event(xmpp, publisher, topic, vec![item]))
     });
-    notifying
+    notifying_topics
         .map(|topic| items_event(xmpp, publisher, &topic.name, topic.items))
         .chain(profile_events)
         .collect()
@@ -87,7 +87,7 @@ pub(crate) async fn translate_event(
         return Vec::new();
     };
     let caller = &caller.without_device();
-    let found = load_items(
+    let items = load_items(
         accounts,
         caller,
         publisher,
@@ -96,11 +96,11 @@ pub(crate) async fn translate_event(
         0,
     )
     .await;
-    let found = found.unwrap_or_default();
-    if found.is_empty() {
+    let items = items.unwrap_or_default();
+    if items.is_empty() {
         Vec::new()
     } else {
-        vec![items_event(xmpp, publisher, &event.topic, found)]
+        vec![items_event(xmpp, publisher, &event.topic, items)]
     }
 }
 

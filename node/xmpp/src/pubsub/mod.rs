@@ -9,7 +9,7 @@ mod profile;
 pub(super) use events::{
     event_message, items_event, latest_item_events, parse_interests, translate_event,
 };
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_messaging::accounts::pubsub::Item;
 use roost_messaging::accounts::{Accounts, Identity};
 use roost_proto::accounts::{ChangeGroupRequest, Profile};
@@ -21,7 +21,7 @@ use uuid::Uuid;
 use self::options::{form as options_form, parse_options};
 use crate::context::{Failure, Xmpp, accounts, resolve_user, to_failure};
 use crate::xml::Element;
-use crate::{messages, muc, ns, xml};
+use crate::{message_translation, muc, ns, xml};
 
 /// Prefix of the server's internal topics, which are hidden from clients.
 const INTERNAL_PREFIX: &str = "roost:";
@@ -141,20 +141,18 @@ pub(super) async fn handle(
             let existing = load_options(accounts, caller, &topic).await?;
             let form = options_form(existing.ok_or_else(|| topic_not_found(&topic))?);
             let configure = Element::new(ns::PUBSUB_OWNER, "configure").with("node", topic);
-            let configured = Element::new(ns::PUBSUB_OWNER, "pubsub");
-            Ok(Some(configured.with_child(configure.with_child(form))))
+            let response = Element::new(ns::PUBSUB_OWNER, "pubsub");
+            Ok(Some(response.with_child(configure.with_child(form))))
         }
         PubsubRequest::SetOptions(topic, form) => {
             set_options(accounts, caller, topic, &form).await?;
             Ok(None)
         }
-        PubsubRequest::Private(requested) if requested.is(LEGACY_BOOKMARKS, "storage") => {
-            let existing = load_private(accounts, caller, requested).await?;
+        PubsubRequest::Private(element) if element.is(LEGACY_BOOKMARKS, "storage") => {
+            let existing = load_private(accounts, caller, element).await?;
             legacy_bookmarks(xmpp, caller, existing).await.map(Some)
         }
-        PubsubRequest::Private(requested) => {
-            load_private(accounts, caller, requested).await.map(Some)
-        }
+        PubsubRequest::Private(element) => load_private(accounts, caller, element).await.map(Some),
         PubsubRequest::SetPrivate(content) => {
             let PublishedItem { id, payload } = published_item(private_id(&content), &content);
             let topic = PRIVATE_TOPIC.to_owned();
@@ -195,10 +193,10 @@ async fn list_topics(
     publisher: &UserId,
     address: &str,
 ) -> Result<Element, Failure> {
-    let all = accounts
+    let result = accounts
         .read_published(caller, publisher, ReadPublished::default())
         .await;
-    let names = all.map_err(to_failure)?.topics.into_iter();
+    let names = result.map_err(to_failure)?.topics.into_iter();
     let names = names.map(|topic| topic.name);
     let items = names
         .filter(|name| !name.starts_with(INTERNAL_PREFIX))
@@ -218,17 +216,17 @@ async fn load_bookmarks(
 ) -> Result<Vec<PublishedItem>, Failure> {
     let accounts = accounts(xmpp)?;
     let published = load_items(accounts, caller, &caller.user, ns::BOOKMARKS, Vec::new(), 0).await;
-    let mut existing = match published {
+    let mut bookmarks = match published {
         Err(("item-not-found", _)) => Vec::new(),
         published => published?,
     };
     for (room, name) in muc::user_rooms(xmpp, caller).await? {
-        if !existing.iter().any(|item| item.id == room) {
-            existing.push(muc::bookmark(room, &name, caller.user.as_str()));
+        if !bookmarks.iter().any(|item| item.id == room) {
+            bookmarks.push(muc::bookmark(room, &name, caller.user.as_str()));
         }
     }
-    existing.retain(|item| ids.is_empty() || ids.contains(&item.id));
-    Ok(existing)
+    bookmarks.retain(|item| ids.is_empty() || ids.contains(&item.id));
+    Ok(bookmarks)
 }
 
 /// Namespace of legacy bookmarks (XEP-0048).
@@ -240,12 +238,12 @@ async fn legacy_bookmarks(
     caller: &Identity,
     existing: Element,
 ) -> Result<Element, Failure> {
-    let stored = existing.children().next().cloned();
-    let Some(mut storage) = stored else {
+    let stored_element = existing.children().next().cloned();
+    let Some(mut storage) = stored_element else {
         return Ok(existing);
     };
     for (room, name) in muc::user_rooms(xmpp, caller).await? {
-        let is_listed = |it: &Element| it.attribute("jid") == Some(&*room);
+        let is_listed = |element: &Element| element.attribute("jid") == Some(&*room);
         if !storage.children().any(is_listed) {
             let conference = Element::new(LEGACY_BOOKMARKS, "conference")
                 .with("jid", room)
@@ -257,21 +255,21 @@ async fn legacy_bookmarks(
     Ok(Element::new(ns::PRIVATE, "query").with_child(storage))
 }
 
-/// Returns the user's private element with the same name as `requested`. It is empty if nothing is
+/// Returns the user's private element with the same name as `element`. It is empty if nothing is
 /// stored (XEP-0049, section 2).
 async fn load_private(
     accounts: &Accounts,
     caller: &Identity,
-    requested: Element,
+    element: Element,
 ) -> Result<Element, Failure> {
-    let ids = vec![private_id(&requested)];
+    let ids = vec![private_id(&element)];
     let existing = match load_items(accounts, caller, &caller.user, PRIVATE_TOPIC, ids, 1).await {
         Ok(existing) => existing.into_iter().next(),
         Err(("item-not-found", _)) => None,
         Err(error) => return Err(error),
     };
     let existing = existing.and_then(|item| xml::parse(&item.payload, usize::MAX).ok());
-    Ok(Element::new(ns::PRIVATE, "query").with_child(existing.unwrap_or(requested)))
+    Ok(Element::new(ns::PRIVATE, "query").with_child(existing.unwrap_or(element)))
 }
 
 async fn retract(
@@ -297,10 +295,10 @@ async fn set_options(
     form: &Element,
 ) -> Result<(), Failure> {
     let existing = load_options(accounts, caller, &topic).await?;
-    let requested = parse_options(form, existing.ok_or_else(|| topic_not_found(&topic))?)?;
+    let requested_options = parse_options(form, existing.ok_or_else(|| topic_not_found(&topic))?)?;
     if profile::is_profile_topic(&topic) {
         let profile = Profile {
-            contacts_only: requested.access() != Access::Public,
+            contacts_only: requested_options.access() != Access::Public,
             ..profile::load_own(accounts, caller).await?
         };
         return accounts
@@ -312,7 +310,9 @@ async fn set_options(
         topic,
         ..Item::default()
     };
-    let result = accounts.publish(caller, item, Some(requested)).await;
+    let result = accounts
+        .publish(caller, item, Some(requested_options))
+        .await;
     result.map_err(to_failure)
 }
 
@@ -345,12 +345,12 @@ async fn publish(
     let options = match options {
         Some(form) => {
             let existing = load_options(accounts, caller, &topic).await?;
-            let requested = parse_options(&form, existing.unwrap_or(TOPIC_DEFAULT))?;
-            if existing.is_some_and(|existing| existing != requested) {
+            let requested_options = parse_options(&form, existing.unwrap_or(TOPIC_DEFAULT))?;
+            if existing.is_some_and(|existing| existing != requested_options) {
                 let reason = "the topic has different options";
-                return Err((messages::PRECONDITION_NOT_MET, reason.to_owned()));
+                return Err((message_translation::PRECONDITION_NOT_MET, reason.to_owned()));
             }
-            Some(requested)
+            Some(requested_options)
         }
         None => None,
     };
@@ -388,8 +388,8 @@ async fn load_items(
         .read_published(caller, publisher, request)
         .await
         .map_err(to_failure)?;
-    let found = published.topics.into_iter().next();
-    found
+    let first_topic = published.topics.into_iter().next();
+    first_topic
         .map(|topic| topic.items)
         .ok_or_else(|| topic_not_found(topic))
 }
@@ -498,8 +498,8 @@ mod tests {
             parse_options(&options_form(options), TOPIC_DEFAULT),
             Ok(expected)
         );
-        let hidden = "<items node='roost:notes'/>";
-        assert_eq!(parse_request(ns::PUBSUB, hidden), None);
+        let internal_request = "<items node='roost:notes'/>";
+        assert_eq!(parse_request(ns::PUBSUB, internal_request), None);
     }
 
     #[test]

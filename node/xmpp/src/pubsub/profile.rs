@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_messaging::accounts::pubsub::PROFILE_TOPIC;
 use roost_messaging::accounts::{Accounts, Identity};
 use roost_proto::accounts::Profile;
@@ -49,12 +49,12 @@ pub(super) async fn publish(
         NICK => profile.name = payload.text(),
         AVATAR_DATA => {
             let text: String = payload.text().split_whitespace().collect();
-            let invalid = |_| ("bad-request", "the avatar is not valid base64".to_owned());
-            profile.avatar = STANDARD.decode(text).map_err(invalid)?.into();
+            let to_error = |_| ("bad-request", "the avatar is not valid base64".to_owned());
+            profile.avatar = STANDARD.decode(text).map_err(to_error)?.into();
             // Contacts are notified of the avatar once the client publishes its metadata.
             profile.avatar_type = String::new();
-            let stored = accounts.store_profile(caller, profile).await;
-            return stored.map_err(to_failure);
+            let result = accounts.store_profile(caller, profile).await;
+            return result.map_err(to_failure);
         }
         _ => match payload.child(AVATAR_METADATA, "info") {
             Some(info) => {
@@ -109,8 +109,8 @@ pub(super) async fn load_items(
 ) -> Result<Vec<PublishedItem>, Failure> {
     let summary = load_summary(accounts, caller, user).await?;
     if topic != AVATAR_DATA {
-        let found = topic_item(topic, &summary);
-        return found
+        let profile_item = topic_item(topic, &summary);
+        return profile_item
             .map(|item| vec![item])
             .ok_or_else(|| topic_not_found(topic));
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::{Kind, SendResult};
 use roost_proto::accounts::ChangeGroupRequest;
 use roost_proto::v1::{Envelope, Reference, Relation};
@@ -11,12 +11,12 @@ use uuid::Uuid;
 
 use super::sends::rejection_condition;
 use super::{Outcome, Stream};
-use crate::group_messages::RoomState;
-use crate::messages::{Outgoing, ParsedMessage};
+use crate::group_sequencer::RoomState;
+use crate::message_translation::{Outgoing, ParsedMessage};
 use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::xml::Element;
-use crate::{context, messages, muc, ns, relations};
+use crate::{context, message_translation, muc, ns, replies_and_edits};
 
 impl Stream {
     /// Handles a message addressed to the room itself.
@@ -93,7 +93,8 @@ impl Stream {
         stanza: &Element,
         condition: &'static str,
     ) {
-        let error = messages::stanza_error(stanza, &self.inbox.full_jid, condition, None);
+        let error =
+            message_translation::stanza_error(stanza, &self.inbox.full_jid, condition, None);
         self.send_stanza(transport, error);
         self.track_stanza(async { Outcome::Done });
     }
@@ -101,7 +102,7 @@ impl Stream {
     /// Parses a moderator's retraction request (XEP-0425) into the group and the deletion to send.
     /// Returns `None` for any other iq.
     pub(super) fn parse_moderation(&self, iq: &Element) -> Option<(UserId, Outgoing)> {
-        let id = relations::moderation_target(iq)?;
+        let id = replies_and_edits::moderation_target(iq)?;
         let group = self.parse_room_jid(iq.attribute("to")?)?;
         let chat = (group.as_str(), self.identity.user.as_str());
         let reference = self
@@ -149,7 +150,7 @@ impl Stream {
         if let Some(rejection) = &response.error {
             inbox.groups.record_response(&group, None, Instant::now());
             let (condition, reason) = (rejection_condition(rejection), Some(&*rejection.message));
-            return vec![messages::stanza_error(
+            return vec![message_translation::stanza_error(
                 stanza,
                 &inbox.full_jid,
                 condition,
@@ -164,7 +165,11 @@ impl Stream {
             .groups
             .record_response(&group, Some(envelope), Instant::now());
         match stanza.name() {
-            "iq" => vec![messages::iq_result(stanza, &inbox.full_jid, None)],
+            "iq" => vec![message_translation::iq_result(
+                stanza,
+                &inbox.full_jid,
+                None,
+            )],
             _ => Vec::new(),
         }
     }
@@ -190,7 +195,7 @@ impl Stream {
         let full_jid = self.inbox.full_jid.clone();
         self.track_stanza(async move {
             match muc::join(&xmpp, &caller, &stanza, &full_jid).await {
-                Ok((group, newest, stanzas)) => Outcome::Joined(group, newest, stanzas),
+                Ok((group, newest_seq, stanzas)) => Outcome::Joined(group, newest_seq, stanzas),
                 Err(failure) => Outcome::error(&stanza, &full_jid, failure),
             }
         });

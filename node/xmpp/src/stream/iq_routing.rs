@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_messaging::accounts::ephemeral;
 use roost_proto::v1::{XmppIq, ephemeral_event};
 
@@ -11,7 +11,7 @@ use crate::iq::{ClusterRequest, IqAction, IqTarget};
 use crate::roster::RosterRequest;
 use crate::transport::Transport;
 use crate::xml::Element;
-use crate::{allowlist, iq, messages, ns, pubsub};
+use crate::{allowlist, iq, message_translation, ns, pubsub};
 
 /// Maximum size of an iq request or response forwarded to another client. A call offer takes a few
 /// thousand bytes.
@@ -28,9 +28,9 @@ impl Stream {
         if let Some(group) = self.parse_room_jid(to).filter(|_| to.contains('/')) {
             let is_ping = iq.child(ns::PING, "ping").is_some();
             let response = if is_ping && self.is_in_room(&group) {
-                messages::iq_result(&iq, &self.inbox.full_jid, None)
+                message_translation::iq_result(&iq, &self.inbox.full_jid, None)
             } else {
-                messages::stanza_error(&iq, &self.inbox.full_jid, "not-acceptable", None)
+                message_translation::stanza_error(&iq, &self.inbox.full_jid, "not-acceptable", None)
             };
             if is_request {
                 self.send_stanza(transport, response);
@@ -64,12 +64,14 @@ impl Stream {
         let is_ping = request.is_some_and(|request| request.is(ns::PING, "ping"));
         let request = request.and_then(|request| iq::parse(request, kind, target, own_jid));
         let response = match request {
-            Some(IqAction::Respond(content)) => messages::iq_result(&iq, full_jid, content),
+            Some(IqAction::Respond(content)) => {
+                message_translation::iq_result(&iq, full_jid, content)
+            }
             Some(IqAction::Carbons(enabled)) => {
                 self.inbox.has_carbons = enabled;
-                messages::iq_result(&iq, &self.inbox.full_jid, None)
+                message_translation::iq_result(&iq, &self.inbox.full_jid, None)
             }
-            None => messages::stanza_error(&iq, full_jid, "service-unavailable", None),
+            None => message_translation::stanza_error(&iq, full_jid, "service-unavailable", None),
             Some(IqAction::Cluster(request)) => return self.query_cluster(iq, request),
         };
         if is_ping {
@@ -88,9 +90,9 @@ impl Stream {
         self.cluster_requests += 1;
         self.track_stanza(async move {
             let response = match iq::handle(&xmpp, &caller, request).await {
-                Ok(content) => messages::iq_result(&iq, &full_jid, content),
+                Ok(content) => message_translation::iq_result(&iq, &full_jid, content),
                 Err((condition, reason)) => {
-                    messages::stanza_error(&iq, &full_jid, condition, Some(&reason))
+                    message_translation::stanza_error(&iq, &full_jid, condition, Some(&reason))
                 }
             };
             Outcome::ClusterResponse(response)
@@ -127,15 +129,16 @@ impl Stream {
                 stanza,
                 is_response: !is_request,
             });
-            let forwarded = match xmpp.services.sessions() {
+            let device_count = match xmpp.services.sessions() {
                 Ok(sessions) if is_allowed && sessions.admit_ephemeral_event(&caller, bytes) => {
                     let request = ephemeral::request(&caller, user.to_string(), Some(event), false);
                     ephemeral::send(&sessions.router, request).await
                 }
                 _ => 0,
             };
-            if forwarded == 0 && is_request {
-                let error = messages::stanza_error(&iq, &full_jid, "service-unavailable", None);
+            if device_count == 0 && is_request {
+                let error =
+                    message_translation::stanza_error(&iq, &full_jid, "service-unavailable", None);
                 Outcome::Respond(vec![error])
             } else {
                 Outcome::Done

@@ -5,9 +5,9 @@
 //! it. Neither side therefore loses a message if the connection or this node fails: the client
 //! resends, and the queue redelivers.
 
+mod ephemeral;
 mod groupchat;
 mod iq_routing;
-mod presence;
 mod resumption;
 mod sends;
 mod stream_management;
@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures::stream::{BoxStream, SelectAll};
 use futures::{FutureExt as _, StreamExt as _};
 pub(super) use resumption::ResumableStreams;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::{
     AttachOptions, Client, Code, Credentials, Cursor, Error, Incoming, Options, Presence,
     SendResult, ServerError,
@@ -34,7 +34,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::{Failure, Xmpp, normalize_jid};
-use crate::group_messages::GroupMessage;
+use crate::group_sequencer::GroupMessage;
 use crate::inbox::{ContactChange, Inbox};
 use crate::login::Login;
 use crate::pending_stanzas::{PENDING_STANZAS_MAX, PendingStanzas};
@@ -43,7 +43,7 @@ use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::unacked::Unacked;
 use crate::xml::{Element, Item};
-use crate::{inbox, messages, ns};
+use crate::{inbox, message_translation, ns};
 
 /// Maximum number of pending cluster requests per stream. Their responses may contain avatars.
 const CLUSTER_REQUESTS_MAX: usize = 8;
@@ -59,7 +59,8 @@ const PONG_DELAY: Duration = Duration::from_secs(10);
 /// Timeout for draining all pending stanzas.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Long, because an in-process connection does not need the client library's pings.
+/// Interval between the client library's pings. It is long because an in-process connection does
+/// not need them.
 const PING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Opens an in-process session for the device. The token is cancelled once the session has attached
@@ -148,7 +149,7 @@ enum Outcome {
 impl Outcome {
     /// Responds to `stanza` with an error addressed to `to`.
     fn error(stanza: &Element, to: &str, (condition, reason): Failure) -> Self {
-        Self::Respond(vec![messages::stanza_error(
+        Self::Respond(vec![message_translation::stanza_error(
             stanza,
             to,
             condition,
@@ -202,8 +203,8 @@ pub(super) struct Stream {
     last_read_at: Instant,
     /// Time of the outstanding ack request, or `None` once the client has responded.
     ack_requested_at: Option<Instant>,
-    /// Stanza bytes sent since the last ack request. `bytes_before_request` counts those that
-    /// preceded it.
+    /// Stanza bytes sent since the last ack request. `bytes_before_request` counts the bytes sent
+    /// before that request.
     bytes_since_request: usize,
     bytes_before_request: usize,
 }
@@ -226,7 +227,7 @@ impl Stream {
             presence: Presence::default(),
             is_available: false,
             has_sent_presence: false,
-            backlog_end: login.newest,
+            backlog_end: login.newest_cursor,
             last_received: login.cursor,
             deferred_pongs: Vec::new(),
             pong_deadline: None,
@@ -258,7 +259,8 @@ impl Stream {
             if let Err(reason) = self.deliver_due(transport).await {
                 return reason;
             }
-            // When out of capacity, only the client's response lets this loop continue.
+            // When the stream is out of capacity, only an ack from the client lets this loop
+            // continue.
             if (self.unacked.should_request_ack() || !self.has_capacity(transport))
                 && self.ack_requested_at.is_none()
             {
@@ -291,7 +293,8 @@ impl Stream {
                     return reason;
                 },
                 Some(update) = self.receipts.next() => self.handle_status_update(transport, update),
-                // An entry may refer to a message from a previous stream.
+                // Wait until the id mappings are restored, because an entry may refer to a message
+                // from a previous stream.
                 Some(incoming) = entries.next(), if has_capacity && self.is_available && self.inbox.message_ids.is_restored() => {
                     self.last_received = incoming.cursor();
                     self.unacked.record_entry(self.last_received);
@@ -413,7 +416,12 @@ impl Stream {
             let bytes_max = self.xmpp.stanza_bytes_max();
             let reason = format!("stanza exceeds the limit of {bytes_max} bytes");
             let full_jid = &self.inbox.full_jid;
-            let error = messages::stanza_error(stanza, full_jid, "not-acceptable", Some(&reason));
+            let error = message_translation::stanza_error(
+                stanza,
+                full_jid,
+                "not-acceptable",
+                Some(&reason),
+            );
             self.send_stanza(transport, error);
         }
         self.track_stanza(async { Outcome::Done });
@@ -424,8 +432,8 @@ impl Stream {
         self.pending.push(outcome);
     }
 
-    /// Processes all completed stanzas and sends an unsolicited ack, because the client shows the
-    /// first tick when it receives one.
+    /// Processes all completed stanzas and sends an unsolicited ack, because the client shows a
+    /// message's first tick when it receives the ack.
     fn process_completed(
         &mut self,
         transport: &mut impl Transport,
@@ -462,8 +470,8 @@ impl Stream {
             Outcome::SentToGroup(envelope, stanza, Ok(response)) => {
                 self.handle_group_response(envelope, &stanza, &response)
             }
-            Outcome::Joined(group, newest, stanzas) => {
-                self.inbox.groups.join(group.as_str(), newest);
+            Outcome::Joined(group, newest_seq, stanzas) => {
+                self.inbox.groups.join(group.as_str(), newest_seq);
                 stanzas
             }
             Outcome::Respond(stanzas) => stanzas,
@@ -495,7 +503,7 @@ impl Stream {
     }
 
     /// Responds to a ping once the backlog has been delivered. Some apps treat any call that
-    /// arrives after the first response as a new one.
+    /// arrives after the first ping response as a new call.
     fn send_pong(&mut self, transport: &mut impl Transport, response: Element) {
         if self.has_backlog() && self.deferred_pongs.len() < PONGS_MAX {
             let deadline = Instant::now() + PONG_DELAY;
@@ -509,12 +517,12 @@ impl Stream {
     async fn deliver_due(&mut self, transport: &mut impl Transport) -> Result<(), CloseReason> {
         let now = Instant::now();
         while self.has_capacity(transport)
-            && let Some(due) = self.inbox.groups.pop_ready(now, self.has_backlog())
+            && let Some(message) = self.inbox.groups.pop_ready(now, self.has_backlog())
         {
-            match due {
+            match message {
                 GroupMessage::Entry(incoming) => self.deliver(transport, &incoming).await?,
-                GroupMessage::Own(posted) => {
-                    if let Some(stanza) = self.inbox.own_group_message(&posted) {
+                GroupMessage::Own(envelope) => {
+                    if let Some(stanza) = self.inbox.own_group_message(&envelope) {
                         self.send_stanza(transport, stanza);
                     }
                 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_messaging::accounts::Identity;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -20,7 +20,8 @@ use super::Stream;
 /// Maximum time that a disconnected stream waits to be resumed.
 pub(super) const RESUME_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// Resumable streams by id. Each holds a session, so the node's session limit also limits this map.
+/// Resumable streams by id. Each stream holds a session, so the node's session limit also caps the
+/// size of this map.
 #[derive(Default)]
 pub(crate) struct ResumableStreams {
     streams: Mutex<HashMap<String, Registration>>,
@@ -74,7 +75,7 @@ impl ResumableStreams {
             () = sleep(RESUME_TIMEOUT) => {}
         }
         drop(client);
-        let parked = {
+        let parked_stream = {
             let mut streams = self.streams.lock();
             if resume_requested.is_cancelled() {
                 None
@@ -84,7 +85,7 @@ impl ResumableStreams {
                     .and_then(|registration| registration.stream)
             }
         };
-        if let Some(stream) = parked {
+        if let Some(stream) = parked_stream {
             stream.close().await;
         }
     }

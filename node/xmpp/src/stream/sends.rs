@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::join;
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_client::{Code, SendHandle, SendOptions, SendResult, ServerError, Status};
 use roost_proto::v1::Envelope;
 use roost_state::shard::{DEVICE_NAMES, DEVICE_NOTES};
 
 use super::{Outcome, Stream, close_reason};
-use crate::messages::{Outgoing, ParsedMessage};
+use crate::message_translation::{Outgoing, ParsedMessage};
 use crate::receipts::{SentMessage, StatusUpdate};
 use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::xml::Element;
-use crate::{context, http_upload, messages, ns, relations};
+use crate::{context, http_upload, message_translation, ns, replies_and_edits};
 
 /// Time to live of a call proposal. Callers rarely wait longer, and an app would ring no matter how
 /// late the proposal arrives.
@@ -32,7 +32,7 @@ impl Stream {
             Some(to) => self.xmpp.parse_jid(to),
             None => Ok(self.identity.user.clone()),
         };
-        let rejected = match (to, stanza.attribute("type")) {
+        let error_condition = match (to, stanza.attribute("type")) {
             (_, Some("error")) => None,
             (Err(condition), _) => Some(condition),
             (Ok(group), kind) if UserId::is_group(group.as_str()) => {
@@ -60,8 +60,9 @@ impl Stream {
                 ParsedMessage::Ignored => None,
             },
         };
-        if let Some(condition) = rejected {
-            let response = messages::stanza_error(stanza, &self.inbox.full_jid, condition, None);
+        if let Some(condition) = error_condition {
+            let response =
+                message_translation::stanza_error(stanza, &self.inbox.full_jid, condition, None);
             self.send_stanza(transport, response);
         }
         self.track_stanza(async { Outcome::Done });
@@ -76,7 +77,7 @@ impl Stream {
         stanza: &Element,
         to: &UserId,
     ) -> Result<ParsedMessage, CloseReason> {
-        let relation_target = relations::parse_relation(stanza);
+        let relation_target = replies_and_edits::parse_relation(stanza);
         let resolve = |stream: &Self| {
             let (relation, id) = relation_target?;
             let chat = (to.as_str(), stream.identity.user.as_str());
@@ -90,7 +91,7 @@ impl Stream {
             // cluster's response.
             self.drain_pending(transport).await?;
         }
-        Ok(match messages::parse(stanza, resolve(self)) {
+        Ok(match message_translation::parse(stanza, resolve(self)) {
             ParsedMessage::Message(message) => ParsedMessage::Message(
                 http_upload::attach_file(&self.xmpp, &self.identity, to, stanza, message).await,
             ),
@@ -141,10 +142,10 @@ impl Stream {
         };
         // Does not block for long: the limit on pending messages equals the limit on pending
         // stanzas.
-        let sending = self
+        let send_future = self
             .client
             .send(to.as_str(), envelope.body.clone(), options);
-        let response = sending.await.map_err(|error| close_reason(&error))?;
+        let response = send_future.await.map_err(|error| close_reason(&error))?;
         Ok((envelope, response))
     }
 
@@ -180,7 +181,7 @@ impl Stream {
         let stanza = Element::new(ns::CLIENT, "message")
             .with("id", &*message.stanza_id)
             .with("to", self.xmpp.address(&message.to));
-        messages::stanza_error(&stanza, &self.inbox.full_jid, condition, Some(reason))
+        message_translation::stanza_error(&stanza, &self.inbox.full_jid, condition, Some(reason))
     }
 
     pub(super) fn handle_status_update(
@@ -190,7 +191,7 @@ impl Stream {
     ) {
         let StatusUpdate {
             message,
-            awaited,
+            target_status: awaited,
             response,
             pending,
         } = update;
@@ -199,11 +200,11 @@ impl Stream {
             let error = self.message_error(&message, "remote-server-timeout", reason);
             return self.send_stanza(transport, error);
         }
-        let before = self.unacked.last_sent();
+        let previous_last_sent = self.unacked.last_sent();
         let from = self.xmpp.address(&message.to);
         let mut send_receipt = |element| {
             let addresses = (&*from, &*self.inbox.full_jid);
-            let update = messages::receipt(element, &message.stanza_id, addresses);
+            let update = message_translation::receipt(element, &message.stanza_id, addresses);
             self.send_stanza(transport, update);
         };
         if awaited == Status::Delivered && message.wants_receipt {
@@ -214,7 +215,7 @@ impl Stream {
             Status::Delivered => self.receipts.track(message, &response, true),
             _ => {}
         }
-        if self.unacked.is_enabled() && self.unacked.last_sent() > before {
+        if self.unacked.is_enabled() && self.unacked.last_sent() > previous_last_sent {
             self.receipts
                 .retain_until_acked(self.unacked.last_sent(), pending);
         }
@@ -230,7 +231,7 @@ impl Stream {
         join(receipts, self.save_note(DEVICE_NAMES, ids_note)).map(drop)
     }
 
-    /// Replaces the device's note under `topic`. `None` means that it is unchanged.
+    /// Replaces the device's note under `topic`. Does nothing if `note` is `None`.
     pub(super) fn save_note(
         &self,
         topic: &'static str,

@@ -20,12 +20,12 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Time after which a client that has not responded is considered disconnected.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum bytes of messages between two ack requests, not counting the last message. This lets a
-/// slow client acknowledge its backlog incrementally.
+/// Maximum number of message bytes sent between two ack requests, not counting the last message.
+/// This lets a slow client acknowledge its backlog incrementally.
 const ACK_INTERVAL_BYTES: usize = 128 * 1024;
 
-/// Read rate assumed for the bytes that precede an ack request. The response timeout is extended
-/// accordingly.
+/// Assumed rate at which a slow client reads the bytes that precede an ack request. The response
+/// timeout is extended accordingly.
 const SLOW_BYTES_PER_SECOND: usize = 2_000;
 
 /// Timeout for stanzas that are still pending when the client resumes. The login timeout also
@@ -106,9 +106,9 @@ impl Stream {
         }
     }
 
-    /// Resumes the stream over a new connection, as the client's `request` specifies. Returns
-    /// `false` if that is impossible because the cluster has not responded to the client's earlier
-    /// stanzas.
+    /// Resumes the stream over a new connection, as specified by the client's `request`. Returns
+    /// `false` if resumption is impossible because the cluster has not responded to the client's
+    /// earlier stanzas.
     pub(crate) async fn resume(
         &mut self,
         transport: &mut impl Transport,

@@ -95,9 +95,9 @@ impl Element {
 
     pub(crate) fn attribute(&self, name: &str) -> Option<&str> {
         let mut attributes = self.attributes.iter();
-        let found =
+        let entry =
             attributes.find(|attribute| attribute.name == name && attribute.namespace.is_empty());
-        found.map(|attribute| &*attribute.value)
+        entry.map(|attribute| &*attribute.value)
     }
 
     pub(crate) fn children(&self) -> impl Iterator<Item = &Self> {
@@ -114,9 +114,9 @@ impl Element {
     /// Applies `map` to the value of an attribute, if it is present.
     pub(crate) fn map_attribute(&mut self, name: &str, map: fn(&str) -> String) {
         let mut attributes = self.attributes.iter_mut();
-        let found =
+        let entry =
             attributes.find(|attribute| attribute.name == name && attribute.namespace.is_empty());
-        if let Some(attribute) = found {
+        if let Some(attribute) = entry {
             attribute.value = map(&attribute.value);
         }
     }
@@ -162,23 +162,23 @@ impl Element {
     }
 
     /// Appends the serialized element to `out`, where `outer` is the default namespace in scope.
-    pub(crate) fn write(&self, outer: &str, out: &mut String) {
-        // Clients expect these names to have the conventional prefix.
+    pub(crate) fn write(&self, outer_namespace: &str, out: &mut String) {
+        // Clients expect elements in the stream namespace to use the conventional prefix.
         let prefix = if self.namespace == crate::ns::STREAMS {
             "stream:"
         } else {
             ""
         };
         let _ = write!(out, "<{prefix}{}", self.name);
-        let inner = match prefix {
-            "" if self.namespace == outer => outer,
+        let inner_namespace = match prefix {
+            "" if self.namespace == outer_namespace => outer_namespace,
             "" => {
                 write_attribute("xmlns", &self.namespace, out);
                 &self.namespace
             }
             _ => {
                 write_attribute("xmlns:stream", &self.namespace, out);
-                outer
+                outer_namespace
             }
         };
         for (index, attribute) in self.attributes.iter().enumerate() {
@@ -199,7 +199,7 @@ impl Element {
         out.push('>');
         for node in &self.content {
             match node {
-                Node::Element(element) => element.write(inner, out),
+                Node::Element(element) => element.write(inner_namespace, out),
                 Node::Text(text) => escape(text, out),
             }
         }

@@ -67,10 +67,11 @@ pub(crate) enum Item {
 pub(crate) struct Reader {
     parser: Parser,
     /// Stack of open elements, excluding the stream element.
-    open: Vec<Element>,
+    open_elements: Vec<Element>,
     /// Whether the next start tag is a stream header.
     expects_header: bool,
-    /// Bytes read since the last item. `parsed_bytes` counts those up to the parser's last event.
+    /// Bytes read since the last item. `parsed_bytes` is the portion consumed up to the parser's
+    /// last event.
     bytes: usize,
     parsed_bytes: usize,
     bytes_max: usize,
@@ -93,7 +94,7 @@ impl Reader {
         };
         Self {
             parser: Parser::with_options(options),
-            open: Vec::new(),
+            open_elements: Vec::new(),
             expects_header,
             bytes: 0,
             parsed_bytes: 0,
@@ -119,9 +120,9 @@ impl Reader {
             input.advance(spaces.count());
         }
         loop {
-            let before = input.len();
+            let initial_len = input.len();
             let parsed = self.parser.parse_buf(input, false);
-            self.bytes += before - input.len();
+            self.bytes += initial_len - input.len();
             if let Err(EndOrError::Error(error)) = parsed {
                 return Err(error.into());
             }
@@ -130,7 +131,7 @@ impl Reader {
                 Ok(Some(event)) => self.handle_event(event)?,
                 Ok(None) => Some(Item::End),
                 Err(_) => {
-                    if self.open.is_empty() {
+                    if self.open_elements.is_empty() {
                         // The stream may be idle for hours.
                         self.parser.release_temporaries();
                     }
@@ -150,12 +151,14 @@ impl Reader {
         // The parser buffers the bytes of its next event.
         let buffered = self.bytes - self.parsed_bytes;
         let is_too_large = self.bytes > self.bytes_max + self.skipped_max;
-        if is_too_large || buffered > self.bytes_max || self.open.len() > DEPTH_MAX {
+        if is_too_large || buffered > self.bytes_max || self.open_elements.len() > DEPTH_MAX {
             return Err(Error::TooLarge);
         }
         self.is_truncated |= self.bytes > self.bytes_max;
         if self.is_truncated {
-            self.open.iter_mut().for_each(|open| open.content.clear());
+            self.open_elements
+                .iter_mut()
+                .for_each(|element| element.content.clear());
         }
         Ok(())
     }
@@ -167,30 +170,33 @@ impl Reader {
                 let element = Element::from_start_tag(name, attributes);
                 // Each element stores a copy of its namespace, which appears only once in the
                 // input.
-                let namespaces = element.attributes.iter().map(|it| it.namespace.len());
+                let namespaces = element
+                    .attributes
+                    .iter()
+                    .map(|attribute| attribute.namespace.len());
                 self.bytes +=
                     ELEMENT_OVERHEAD_BYTES + element.namespace.len() + namespaces.sum::<usize>();
                 if std::mem::take(&mut self.expects_header) {
                     return Ok(Some(Item::Header(element)));
                 }
-                self.open.push(element);
+                self.open_elements.push(element);
             }
-            Event::Text(_, text) => match self.open.last_mut() {
+            Event::Text(_, text) => match self.open_elements.last_mut() {
                 Some(element) => element.append_text(text),
                 // Whitespace between elements is a keepalive.
                 None if text.trim().is_empty() => self.bytes = 0,
                 None => return Err(Error::Malformed),
             },
             Event::EndElement(_) => {
-                let Some(element) = self.open.pop() else {
+                let Some(element) = self.open_elements.pop() else {
                     return Ok(Some(Item::End));
                 };
                 let is_allowed =
                     element.namespace != XML && is_portable(&element.namespace, &element.name);
-                match self.open.last_mut() {
+                match self.open_elements.last_mut() {
                     Some(_) if !is_allowed => {}
                     None if !is_allowed => return Err(Error::Malformed),
-                    Some(outer) => outer.content.push(Node::Element(element)),
+                    Some(parent) => parent.content.push(Node::Element(element)),
                     None if self.is_truncated => return Ok(Some(Item::TooLarge(element))),
                     None => return Ok(Some(Item::Element(element))),
                 }
@@ -315,11 +321,11 @@ mod tests {
     #[test]
     fn namespace_size_counts_per_element() {
         let namespace = "x".repeat(50);
-        let few = format!("{HEADER}<a xmlns='{namespace}'>{}</a>", "<b/>".repeat(5));
-        assert!(read_items(&few).is_ok());
-        let many = format!("{HEADER}<a xmlns='{namespace}'>{}</a>", "<b/>".repeat(15));
-        assert!(many.len() < 1000);
-        assert_eq!(read_items(&many), Err(Error::TooLarge));
+        let small_input = format!("{HEADER}<a xmlns='{namespace}'>{}</a>", "<b/>".repeat(5));
+        assert!(read_items(&small_input).is_ok());
+        let large_input = format!("{HEADER}<a xmlns='{namespace}'>{}</a>", "<b/>".repeat(15));
+        assert!(large_input.len() < 1000);
+        assert_eq!(read_items(&large_input), Err(Error::TooLarge));
     }
 
     /// A client that sends an oversized image gets an error and can continue. Before login, the
@@ -334,7 +340,7 @@ mod tests {
         let (mut reader, mut items) = (Reader::for_stream(1000), Vec::new());
         reader.restart(20_000);
         let text = format!("{HEADER}{upload}<iq id='2'/>");
-        // Chunks of a size typical for a network.
+        // Use a typical network chunk size.
         for chunk in text.as_bytes().chunks(700) {
             let mut input = BytesMut::from(chunk);
             while let Some(item) = reader.next(&mut input).unwrap() {
@@ -356,7 +362,7 @@ mod tests {
         assert_eq!(second.attribute("id"), Some("2"));
     }
 
-    /// Skipped bytes use no memory, so a tag that the parser would have to buffer in full is an
+    /// Skipping must not use memory, so a tag that the parser would have to buffer in full is an
     /// error.
     #[test]
     fn rejects_oversized_start_tag() {

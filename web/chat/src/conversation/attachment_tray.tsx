@@ -22,7 +22,8 @@ let nextKey = 0
 /** Images are re-encoded while the user types a caption. */
 function prepareAttachment(file: File): PendingAttachment {
   const mayHaveLocation = mayContainLocation(file)
-  // An image that cannot be decoded here is treated as a plain file, for the recipient too.
+  // An image that this browser cannot decode is sent as a plain file, so the recipient also sees it
+  // as a file.
   const asFile = {
     content: isImage({ mimeType: file.type }) ? file.slice() : file,
     mayHaveLocation,

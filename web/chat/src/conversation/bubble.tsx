@@ -347,8 +347,8 @@ function DeliveryError({
 }
 
 /**
- * Mounted while the menu is open to prefetch the user's role, so that no button appears under their
- * finger later.
+ * The delete dialog. It is mounted as soon as the menu opens, to prefetch the user's role.
+ * Otherwise a button that depends on the role could appear just as the user taps.
  */
 function DeleteDialog({
   message,

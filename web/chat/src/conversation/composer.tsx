@@ -47,8 +47,8 @@ export function Composer(props: {
   const [text, setText] = useState(mode?.type === 'edit' ? getText(mode.message.content) : draft)
   const [error, setError] = useState('')
   const textarea = useRef<HTMLTextAreaElement>(null)
-  // Text leaves the input only once it is stored, so it is always in one of the two. The user can
-  // keep typing and sending in the meantime.
+  // Submissions that are still being stored. Text is removed from the input only after it is
+  // stored, so it cannot be lost. The user can keep typing and sending in the meantime.
   const inFlight = useRef<Submission[]>([])
   const notifyTyping = useTypingNotifier(chat.id)
   const hasFinePointer = !matchMedia('(pointer: coarse)').matches
@@ -60,7 +60,8 @@ export function Composer(props: {
     if (hasFiles && hasFinePointer) textarea.current?.focus()
   }, [hasFiles, hasFinePointer])
   useEffect(() => {
-    // The element must not steal focus from a page that has just loaded.
+    // The embedded `<roost-chat>` element must not steal focus from a host page that has just
+    // loaded.
     if (mode || (hasFinePointer && (!IS_ELEMENT || navigator.userActivation.isActive)))
       textarea.current?.focus()
   }, [mode, hasFinePointer])
@@ -123,7 +124,8 @@ export function Composer(props: {
   }
   const handlePaste = (event: ClipboardEvent): void => {
     const { files, types } = event.clipboardData
-    // Office applications put an image of the copied text on the clipboard too.
+    // Prefer text over files, because office applications also put an image of the copied text on
+    // the clipboard.
     if (files.length === 0 || types.includes('text/plain')) return
     event.preventDefault()
     attachments.add(files)
@@ -186,8 +188,8 @@ const stripPrefix = (text: string, prefix: string): string =>
   text.startsWith(prefix) ? text.slice(prefix.length) : text
 
 /**
- * Files that are being stored. That can outlive the composer, and the next one must not send them
- * again.
+ * Files that are being stored. Storing can continue after the composer unmounts, and the next
+ * composer must not send the same files again.
  */
 const submitted = new WeakSet<PendingAttachment>()
 

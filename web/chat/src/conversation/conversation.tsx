@@ -33,7 +33,10 @@ import { Timeline } from './timeline'
 
 /** Interval at which the open chat's name and avatar are refetched. */
 const PROFILE_REFRESH_INTERVAL_MS = 50_000
-/** Allowance for group events among the unread messages. They do not count as unread. */
+/**
+ * Number of extra messages to load when looking for the first unread one. Group events may lie
+ * among the unread messages but are not included in the unread count.
+ */
 const SYSTEM_EVENTS_MAX = 200
 
 export function Conversation({
@@ -138,7 +141,7 @@ export function Conversation({
       ) : isReadOnly ? (
         <p className="hint">{strings.onlyAdminsPost}</p>
       ) : (
-        // An edit gets its own composer instance, which preserves the draft.
+        // Editing uses a separate composer instance, so that it does not overwrite the draft.
         canSend && (
           <Composer
             key={mode?.type === 'edit' ? mode.message.sortKey : 0}
@@ -238,7 +241,7 @@ function MemberName({ id }: { id: string }): ReactNode {
 function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: string }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
-  // The chat stays a request, so that no read receipt is sent.
+  // Dismissing leaves the chat marked as a message request, so that read receipts are not sent.
   const dismiss = async (id: string): Promise<void> => {
     if (isGroup(id))
       await roost.accounts.changeGroup({ group: id, remove: [roost.account?.user ?? ''] })

@@ -1,6 +1,7 @@
 /**
- * Drafts. They live in the store, but a page that unloads cannot finish a transaction, so each
- * keystroke is also written synchronously to `localStorage` until the store has it.
+ * Message drafts. They are saved in the store, but a page that is unloading cannot finish a
+ * transaction. Each keystroke is therefore also written synchronously to `localStorage`, where the
+ * draft stays until the store has saved it.
  */
 
 import { useCallback, useEffect, useRef, useState } from 'react'

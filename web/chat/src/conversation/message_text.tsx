@@ -11,7 +11,7 @@ const INITIAL_LENGTH = 1_500
 /** Excludes invisible characters, which could reorder or hide part of a link. */
 const LINK = /(https?:\/\/[^\s<>"\p{C}]+)/u
 
-/** Laying out a run of combining marks takes quadratic time. */
+/** Matches a long run of combining marks, which takes the browser quadratic time to lay out. */
 const STACKED_MARKS = /\p{M}{8}/u
 
 /** Renders message text with clickable links. `isExpanded` shows all of it, if that is safe. */
@@ -24,7 +24,7 @@ export function MessageText({
 }): ReactNode {
   const [length, setLength] = useState(INITIAL_LENGTH)
   if (text.length <= length || (isExpanded && !STACKED_MARKS.test(text))) return linkify(text)
-  // A truncated link would point somewhere else.
+  // Do not make a truncated URL clickable, because it would point to the wrong address.
   const [start = '', truncatedLink = ''] = excerpt(text, length).split(/(https?:\/\/\S*)$/)
   return (
     <>
@@ -44,8 +44,8 @@ export function MessageText({
 }
 
 /**
- * The timeline is anchored at the bottom, so an expanding message would grow upward, away from the
- * line being read.
+ * Keeps the top of a message in place while it expands. The timeline is anchored at the bottom, so
+ * the message would otherwise grow upward, away from the line being read.
  */
 function preserveScrollTop(element: HTMLElement | null, grow: () => void): void {
   const before = element?.getBoundingClientRect().top ?? 0

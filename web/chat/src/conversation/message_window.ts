@@ -13,7 +13,8 @@ const RENDERED_MAX = 300
 /** More messages are loaded within this distance of either end. */
 const PREFETCH_DISTANCE_PX = 800
 /**
- * Within this distance of the end, the view follows new messages. Further up, a button jumps there.
+ * Within this distance of the end, the view scrolls to follow new messages. Further up, a button
+ * for jumping to the end is shown instead.
  */
 const AT_END_DISTANCE_PX = 32
 
@@ -76,7 +77,8 @@ export function useMessageWindow(
   }
   const checkScrollPosition = (): void => {
     const element = scroller.current
-    // On small screens a panel can hide the conversation, which then appears to be near both ends.
+    // Skip loading while a panel hides the conversation on a small screen. Its height is then zero,
+    // so it would appear to be scrolled near both ends.
     if (!element?.clientHeight) return
     // The newest message is at offset 0; older ones have negative offsets.
     const fromEnd = -element.scrollTop
@@ -106,7 +108,7 @@ export function useMessageWindow(
       scroller.current?.querySelector(`[data-sort-key="${scrollTarget.current}"]`)
     if (!found) return
     scrollTarget.current = undefined
-    // `scrollIntoView` would also scroll the host page of the element.
+    // Avoid `scrollIntoView`, which would also scroll the page that embeds `<roost-chat>`.
     const centerOf = (box: DOMRect): number => box.top + box.height / 2
     if (wantsEnd.current) scroller.current?.scrollTo(0, 0)
     else

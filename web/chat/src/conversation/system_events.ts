@@ -9,8 +9,9 @@ export const isSystemEvent = ({ type }: Content): boolean =>
   type === 'group' || type === 'account' || type === 'gap'
 
 /**
- * A new member, and likewise the group's creator, gets an individual notice before the more
- * detailed one for the whole group.
+ * Whether a group event is redundant because of the next message. A new member or the group's
+ * creator first gets an individual notice, and then the more detailed one that is sent to the whole
+ * group.
  */
 export function isSupersededBy({ content }: MessageView, next: MessageView | undefined): boolean {
   if (content.type !== 'group' || next?.content.type !== 'group') return false

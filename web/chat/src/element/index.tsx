@@ -45,7 +45,8 @@ class RoostChat extends HTMLElement implements RoostChatElement {
     shadow.innerHTML = ICONS
     shadow.append(this.#page)
     shadow.addEventListener('click', followLink)
-    // The host page cannot see that an input has focus and would treat keystrokes as shortcuts.
+    // Stop key events at the shadow root. The host page cannot see that an input inside it has
+    // focus, and would treat keystrokes as its own shortcuts.
     for (const type of ['keydown', 'keypress', 'keyup'])
       shadow.addEventListener(type, (event) => event.stopPropagation())
   }

@@ -1,6 +1,6 @@
 /**
- * Token login for the element. Each user has their own store, so the next user of a browser sees
- * nothing of the previous one.
+ * Token login for `<roost-chat>`. Each user has their own store, so users who share a browser
+ * cannot see each other's chats.
  */
 
 import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
@@ -121,7 +121,10 @@ function LoginGate({ token, onRejected }: Props): ReactNode {
   )
 }
 
-/** After a sign-out in any tab, the token that this tab still holds must not add a device. */
+/**
+ * Whether the user has signed out, in any tab. The token that this tab still holds must then not be
+ * used to register the browser again.
+ */
 function useSignedOut(token: string): boolean {
   const roost = useRoost()
   const [usedToken, setUsedToken] = useState<string>()

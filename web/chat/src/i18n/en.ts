@@ -327,7 +327,7 @@ export const en = {
     INVALID: 'Invalid input.',
     UNAVAILABLE: 'The server is not responding. Please try again.',
   } as Record<string, string>,
-  // The same, for rejected uploads.
+  // Errors for rejected uploads, by protocol code.
   uploadErrors: {
     TOO_LARGE: 'the file is too large for this server',
     QUEUE_FULL: 'your files use too much storage on this server',

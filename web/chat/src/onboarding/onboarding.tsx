@@ -323,7 +323,8 @@ function LinkDeviceStep({ onNext }: { onNext: (step: Step) => void }): ReactNode
   const roost = useRoost()
   const action = useAsyncAction()
   const user = roost.account?.user
-  // This browser's chats belong to one account.
+  // Ignore a device link for another user, because this browser's stored chats belong to one
+  // account.
   const deviceLink = [parseDeviceLink()].find((link) => !user || link?.user === user)
   const [country, setCountry] = useState(defaultCountry)
   const [phone, setPhone] = useState(user ?? deviceLink?.user ?? '')

@@ -273,7 +273,8 @@ export function GroupReceipts({ chat, sortKey }: { chat: string; sortKey: number
   const receipts = useQuery(`${chat} ${seq}`, read, affectsChat(chat))
   const { readBy = [], deliveredTo = [], recipients = 0, delivered = 0 } = receipts ?? {}
   const undelivered = message?.notDeliveredTo ?? []
-  // Members are listed in join order. Those who joined after the message was sent never receive it.
+  // Exclude members who joined after the message was sent, because they never receive it. Members
+  // are listed in join order.
   const others = members
     ?.map(({ user }) => user)
     .filter(

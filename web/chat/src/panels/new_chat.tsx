@@ -15,7 +15,10 @@ import { chatPath, panelPath, replaceRoute } from '../routes'
 const DIGITS_MIN = 7
 const LOOKUP_DEBOUNCE_MS = 400
 
-/** A link can open a chat with any id. The server then rejects the first message. */
+/**
+ * Whether a chat's user appears to exist. A link can open a chat with any id; if the user does not
+ * exist, the server rejects the first message.
+ */
 function isExistingUser({ id, lastMessage }: ChatView): boolean {
   const status = lastMessage?.status
   return (

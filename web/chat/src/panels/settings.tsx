@@ -44,7 +44,8 @@ export function Settings(): ReactNode {
     saveProfile: { name: string } | { avatar: Uint8Array<ArrayBuffer>; avatarType: string },
   ): void =>
     action.run(async () => {
-      // `setProfile` replaces the whole profile, so read it first and fail if that fails.
+      // `setProfile` replaces the whole profile, so read the current one first. If the read fails,
+      // abort the update.
       const { name, avatar, avatarType, contactsOnly, isUnlisted } =
         await roost.accounts.getProfile({ user: me })
       await roost.accounts.setProfile({

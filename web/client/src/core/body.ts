@@ -102,8 +102,8 @@ export const isImage = ({ mimeType }: { mimeType: string }): boolean =>
   IMAGE_TYPES.includes(mimeType)
 
 /**
- * Returns `undefined` for malformed bytes. An exception would abort the transaction, and the device
- * would never get past the entry.
+ * Decodes a protobuf message, or returns `undefined` if it is malformed. Throwing would abort the
+ * transaction, so the device would never get past the malformed queue entry.
  */
 export function tryDecode<Schema extends DescMessage>(
   schema: Schema,
@@ -117,8 +117,8 @@ export function tryDecode<Schema extends DescMessage>(
 }
 
 /**
- * Decoded bytes are a view into their frame, so storing them uncopied would store the whole frame.
- * Empty bytes become `undefined`.
+ * Copies a decoded field, or returns `undefined` if it is empty. The field is a view into the
+ * received frame, so storing it without a copy would store the whole frame.
  */
 const copyBytes = (bytes: Uint8Array): Uint8Array | undefined =>
   bytes.length > 0 ? new Uint8Array(bytes) : undefined
@@ -143,7 +143,10 @@ function toFileInfo(
 }
 
 const INVISIBLE = /[\s\u2800\p{Default_Ignorable_Code_Point}]+/gu
-/** Emoji and some scripts need a variation selector and a joiner. */
+/**
+ * Replaces a run of invisible characters with a space. A single variation selector or joiner is
+ * kept, because emoji and some scripts need them.
+ */
 const collapseInvisible = (run: string): string =>
   /^\ufe0f?[\u200c\u200d]?$/.test(run) ? run : ' '
 

@@ -12,8 +12,8 @@ import type { Chat, Content, FileInfo, Message, Transfer, WriteTransaction } fro
 /** Larger images are downloaded only on request. */
 const AUTO_DOWNLOAD_BYTES_MAX = 16 << 20
 /**
- * Limit on the total size of a chat's unread files for automatic downloads. Sending a message costs
- * far less than downloading its file.
+ * Automatic downloads stop once a chat's unread files exceed this total size. Otherwise a sender
+ * could trigger large downloads with a few small messages.
  */
 const UNREAD_BYTES_MAX = 64 << 20
 
@@ -76,7 +76,7 @@ export async function recordUploadStarted(
   id: string,
 ): Promise<boolean> {
   const messageExists = (await messageForTransfer(tx, transfer)) !== undefined
-  // After a deletion the row may no longer exist.
+  // If the message was deleted, its transfer row may be gone too, so write the whole row.
   tx.put('transfers', { ...transfer, id, type: messageExists ? 'upload' : 'cancel' })
   return messageExists
 }
@@ -135,7 +135,8 @@ export async function recordTransferFailed(
   const message = await messageForTransfer(tx, transfer)
   if (message?.content.type !== 'file') return
   tx.delete('transfers', [transfer.chat, transfer.sortKey])
-  // After a restore, a message whose second upload fails is sent without its file.
+  // If a file cannot be uploaded again after a restore, its message is still resent, without the
+  // file.
   if (transfer.type === 'upload' && (await tx.get('outbox', [transfer.chat, transfer.sortKey])))
     return
   const { file } = message.content

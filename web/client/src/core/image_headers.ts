@@ -13,8 +13,8 @@ import { imageDimensionsFromData } from 'image-dimensions'
 export const PIXELS_MAX = { image: 25_000_000, thumbnail: 1024 * 1024 }
 
 /**
- * MIME types that are displayed as images. AVIF is excluded because its header does not limit its
- * frames.
+ * MIME types that are displayed as images. AVIF is excluded because its frames can be larger than
+ * its header declares.
  */
 export const IMAGE_TYPES = ['image/jpeg', 'image/png', 'image/gif', 'image/webp']
 
@@ -42,7 +42,7 @@ export function readImageHeader(bytes: Uint8Array, pixelsMax: number): ImageHead
  */
 export function safeThumbnail(bytes: Uint8Array): Uint8Array | undefined {
   const type = readImageHeader(bytes, PIXELS_MAX.thumbnail)?.type
-  // Thousands of frames fit into a few kilobytes.
+  // Reject animations, because a few kilobytes can hold thousands of frames.
   const isAnimated =
     type === 'image/gif' ||
     (type === 'image/png' && hasChunk(bytes, 'acTL')) ||
@@ -51,8 +51,9 @@ export function safeThumbnail(bytes: Uint8Array): Uint8Array | undefined {
 }
 
 /**
- * Returns `name` with an extension that matches the image type. A valid image can also be a script,
- * and its name is not displayed.
+ * Returns `name` with an extension that matches the image type. A valid image can also be a valid
+ * script, and the UI does not show image names, so the user could otherwise save an executable file
+ * without noticing.
  */
 export function imageName(name: string, type: string): string {
   const extension = type === 'image/jpeg' ? 'jpg' : type.slice('image/'.length)
@@ -75,8 +76,9 @@ function readDimensions(bytes: Uint8Array): ReturnType<typeof imageDimensionsFro
 }
 
 /**
- * Parsers skip garbage and markers without a length differently, which could hide the real frame
- * header (ITU-T T.81, annex B).
+ * Whether a JPEG has only well-formed segments before its frame header (ITU-T T.81, annex B).
+ * Parsers differ in how they skip stray bytes and markers that lack a length, so a browser could
+ * otherwise find different dimensions than we did.
  */
 function hasRegularSegments(bytes: Uint8Array): boolean {
   for (let offset = 2; bytes[offset] === 0xff; ) {
@@ -88,7 +90,10 @@ function hasRegularSegments(bytes: Uint8Array): boolean {
   return false
 }
 
-/** Browsers enlarge a GIF to its frames (GIF89a, sections 18 to 20). */
+/**
+ * Whether every frame of a GIF fits within its declared dimensions. Browsers enlarge the image to
+ * fit an oversized frame (GIF89a, sections 18 to 20).
+ */
 function framesFit(bytes: Uint8Array, width: number, height: number): boolean {
   const byte = (offset: number): number => bytes[offset] ?? 0
   const word = (offset: number): number => byte(offset) + 256 * byte(offset + 1)

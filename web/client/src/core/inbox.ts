@@ -50,11 +50,15 @@ import {
 } from './store.js'
 
 /**
- * Maximum number of messages to scan for an undelivered notice. The notice directly follows its
- * message, so that message is recent. A notice about a reaction matches nothing.
+ * Maximum number of messages to scan for the one that an undelivered notice refers to. The notice
+ * arrives right after that message, so the message is recent. The limit is needed because a notice
+ * about a reaction does not match any stored message.
  */
 const UNDELIVERED_SCAN_MAX = 2_000
-/** A skipped range of at least this many seqs is the jump after a recovery or restore. */
+/**
+ * Minimum size of a jump: the large range of seqs that the server skips after a recovery or
+ * restore.
+ */
 const JUMP_SEQS_MIN = 2n ** 31n
 /** Maximum number of jumps that a device remembers. */
 const JUMPS_MAX = 16
@@ -114,8 +118,8 @@ export async function applyEntries(
 }
 
 /**
- * Stores the cursor. The server needs the seq before a jump if a restore discards the entries after
- * it.
+ * Stores the cursor. If it jumped, also records the last seq before the jump, which the server
+ * needs if a later restore discards the entries after the jump.
  */
 export async function storeCursor(
   tx: WriteTransaction,
@@ -153,7 +157,10 @@ export async function storeContact(
   return user
 }
 
-/** A presence grant that a jump rolled back counts as never given, not as revoked. */
+/**
+ * Marks contacts as stale after a gap in the queue. A jump may have rolled back a presence grant,
+ * so the grant is reset to "never given" to keep it from appearing revoked.
+ */
 async function markContactsStale(tx: WriteTransaction, isJump: boolean): Promise<void> {
   for (const profile of await tx.scan('profiles')) {
     if (profile.isSubscribed !== undefined)
@@ -179,7 +186,7 @@ class EntryHandler {
     private readonly staleReadMarks: Set<string>,
   ) {
     this.#isOwn = envelope.from === account.user
-    // The sender controls the timestamp.
+    // The sender controls the timestamp, so do not allow it to be in the future.
     this.#timestampMs = Math.min(Number(envelope.sentAtMs) || nowMs, nowMs)
   }
 
@@ -241,7 +248,7 @@ class EntryHandler {
     tx.put('dedup', { ...origin, sortKey: message.sortKey })
     if (relatesTo?.relation === Relation.REPLY) {
       const quoted = await findReferenced(tx, id, this.account.user, relatesTo)
-      // The sender can claim any author.
+      // Prefer the stored author, because the sender can name anyone in the reference.
       message.reply = { author: quoted?.author ?? relatesTo.author, sortKey: quoted?.sortKey }
     }
     if (this.#isOwn) {
@@ -277,8 +284,8 @@ class EntryHandler {
   }
 
   /**
-   * Handles a message that was redelivered after a restore. It gets its new ref, and references to
-   * the old one still resolve.
+   * Handles a message that was redelivered after a restore. The stored message takes the new ref.
+   * The old ref stays in the index, so existing references still resolve.
    */
   async #handleDuplicate(
     chat: Chat,
@@ -322,7 +329,7 @@ class EntryHandler {
   }
 
   /**
-   * Whether the user has not yet agreed to receive messages from `id`. Service accounts need no
+   * Whether the user has not yet agreed to receive messages from `id`. Service accounts do not need
    * consent.
    */
   async #isStranger(id: string): Promise<boolean> {
@@ -423,8 +430,8 @@ class EntryHandler {
 }
 
 /**
- * The server does not track which groups a user has accepted, so a device that did not see the user
- * join asks again.
+ * Turns a previously unseen group into a message request. The server does not track which groups a
+ * user has accepted, so a device that did not see the user join must ask for consent again.
  */
 function requireConsent(chat: Chat): void {
   if (needsConsent(chat.id) && chat.lastSortKey === undefined) chat.isMessageRequest ??= true
@@ -479,7 +486,10 @@ async function addGapNotice(
   return appendMessage(tx, { ...chat, unread: chat.unread + 1 }, gap)
 }
 
-/** Notifies the user that this store missed what other devices received while it was signed out. */
+/**
+ * Adds a notice that messages received by other devices while this one was signed out are missing
+ * here.
+ */
 export async function addSignInNotice(tx: WriteTransaction, nowMs: number): Promise<void> {
   const chat = await getOrCreateChat(tx, SYSTEM_CHAT, nowMs)
   const sortKey = nextSortKey(chat, nowMs)
@@ -517,8 +527,8 @@ async function handleUndelivered(
 }
 
 /**
- * Handles a read mark from another device. Only later messages stay unread, and the earlier ones
- * need no further mark.
+ * Handles a read mark from another of the user's devices. Only messages after the mark stay unread,
+ * and this device does not need to send its own mark for the earlier ones.
  */
 async function handleReadOnOtherDevice(
   tx: WriteTransaction,

@@ -21,8 +21,8 @@ const PAGE_SIZE = 100
 /** The longest emoji has 15 code units. Longer reactions are ignored. */
 const EMOJI_LENGTH_MAX = 32
 /**
- * Pictographs, keycaps, flags and their modifiers (Unicode TS #51). Reactions show no author, so
- * they must not carry text.
+ * Matches pictographs, keycaps, flags and their modifiers (Unicode TS #51). Reactions are displayed
+ * without their author, so they must not be able to carry text.
  */
 const EMOJI =
   // biome-ignore lint/suspicious/noMisleadingCharacterClass: matches single code points on purpose
@@ -42,7 +42,7 @@ export async function getOrCreateChat(
  * can write concurrently.
  */
 export function nextSortKey(chat: Chat, nowMs: number): number {
-  // The messages that these keys refer to may have been deleted.
+  // Stay above every key that the chat still refers to, even if its message has been deleted.
   const usedKeys = [
     chat.lastSortKey,
     chat.lastIncoming?.sortKey,

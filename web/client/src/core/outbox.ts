@@ -117,8 +117,8 @@ export async function enqueueMessage(
 }
 
 /**
- * Replaces a rejected, expired or unknown-status message with a new one. This is atomic, so a
- * second call sends nothing.
+ * Replaces a rejected, expired or unknown-status message with a new one. The replacement is atomic,
+ * so calling this twice does not send the message twice.
  */
 export async function enqueueResend(
   tx: WriteTransaction,
@@ -208,9 +208,9 @@ export async function applySendResponse(
 
 /**
  * Abandons the messages that a removed device sent without getting a response. The server
- * deduplicates per device, so resending them from a new device could create duplicates. The next
- * device may receive copies of everything the removed one sent, and recognizes them by their dedup
- * entries.
+ * deduplicates per device, so resending them from a new device could create duplicates. The new
+ * device may receive copies of everything that the removed one sent, so this also adds dedup
+ * entries to recognize those copies.
  */
 export async function abandonInFlight(
   tx: WriteTransaction,
@@ -254,8 +254,8 @@ async function handleRejection(
 ): Promise<void> {
   const message = await tx.get('messages', [to, original?.sortKey ?? sortKey])
   if (!message || statusOf) return
-  // If the id is too old, the backup may still have the message. Any other rejection means that the
-  // server lost it.
+  // The message was resent after a restore. If its id is too old to resend, the restored cluster
+  // may still have it, so query its status. Any other rejection means that the message is lost.
   if (isResend)
     return code === Code.ID_TOO_OLD
       ? enqueueStatusQuery(tx, message)

@@ -2,9 +2,10 @@
  * Delivery status of outgoing messages. A status never regresses and never exceeds what the server
  * reported.
  *
- * A receipt can arrive before the response or copy that assigns a message its ref, so receipts are
- * both applied to stored messages and kept as ranges for later ones. See docs/PROTOCOL.md for the
- * rules.
+ * A receipt can arrive before this device learns the message's ref, either from the send response
+ * or from a copy of another device's message. Receipts are therefore applied to stored messages and
+ * also kept as ranges for messages whose refs arrive later. A watermark is a receipt that covers
+ * all seqs up to a given one. See docs/PROTOCOL.md for the rules.
  */
 
 import {
@@ -178,8 +179,8 @@ async function getWatermark(
 }
 
 /**
- * Returns this user's stored messages in a range. A message that is resent after a restore no
- * longer has its old ref.
+ * Returns this user's stored messages in a range. Messages that are being resent after a restore
+ * are excluded, because their old refs are no longer valid.
  */
 async function messagesInRange(
   tx: ReadTransaction,
@@ -199,8 +200,8 @@ async function messagesInRange(
 }
 
 /**
- * Handles missed receipts, after which an accepted message may have expired. Queues a status query
- * for each message whose status is not final, and returns the ids of their chats.
+ * Handles missed receipts, any of which may have reported that a message expired. Queues a status
+ * query for each message whose status is not final, and returns the ids of their chats.
  */
 async function queryPendingStatuses(tx: WriteTransaction): Promise<string[]> {
   const chats = new Set<string>()

@@ -32,7 +32,7 @@ export async function applyWelcome(
   me: string,
   welcome: Welcome,
 ): Promise<boolean> {
-  // A restore may have brought the device back.
+  // The server accepted this device, so any earlier removal was undone by a restore.
   tx.delete('metadata', 'isRemoved')
   await pruneExpired(tx, welcome)
   if (welcome.rewindTo)
@@ -42,34 +42,35 @@ export async function applyWelcome(
     id: String(id),
     backupMs: Number(backupMs),
   }))
-  // A known restore is missing if a later one went back to a backup that predates it.
+  // Compare in both directions: a restore that we have seen disappears from the server's list if
+  // the cluster was later restored from a backup taken before it.
   const changed = [...difference(current, known), ...difference(known, current)]
   if (changed.length === 0) return false
   setMetadata(tx, 'restores', current)
-  // Its seq may belong to the lost history.
+  // The previous cursor may point to an entry that the restore discarded.
   tx.delete('metadata', 'previousCursor')
-  // This is the first session with the restored cluster, so `restoredMs` is not needed: all
-  // responses so far came from the old one.
+  // This is the first session with the restored cluster, so every stored response predates the
+  // restore. There is no need to use `restoredMs` as an upper bound on what to resend.
   await resendSince(
     tx,
     me,
     Math.min(...changed.map(({ backupMs }) => backupMs)) - CLOCK_SKEW_MARGIN_MS,
   )
-  // New messages may get lower seqs than the old cluster's receipts cover.
+  // The restored cluster may reuse seqs that old receipts already cover, so discard those receipts.
   for (const mark of await tx.scan('receiptRanges'))
     tx.delete(
       'receiptRanges',
       PRIMARY_KEYS.receiptRanges.map((name) => mark[name]),
     )
-  // The backup also lacks later read marks.
+  // Read marks sent after the backup were lost too, so send them again.
   for (const chat of await tx.scan('chats')) tx.put('chats', { ...chat, readUpTo: undefined })
   return true
 }
 
 /**
- * Returns the outbox rows that can be sent now. References must use the latest ref of their target,
- * so a chat blocks at a reference to a message that has no new ref yet. It also blocks at a file
- * that is still uploading.
+ * Returns the outbox rows that can be sent now. A reply or revision must carry its target's current
+ * `messageRef`, so sending in a chat pauses until a resent target has been assigned its new one.
+ * Messages also wait for earlier files in the chat to finish uploading.
  */
 export async function listSendable(
   tx: ReadTransaction,
@@ -86,8 +87,8 @@ export async function listSendable(
     const awaitsTarget =
       target && target.sortKey < sortKey && (await tx.get('outbox', [to, target.sortKey]))?.isResend
     const waitsForFile = uploads.some((upload) => upload.chat === to && upload.sortKey <= sortKey)
-    // Deletions and status queries have no position in the chat, so they need not wait for a new
-    // file.
+    // Revisions and status queries do not appear as messages in the chat, so they can be sent ahead
+    // of a new file that is still uploading.
     const isRevision =
       statusOf !== undefined || (relatesTo !== undefined && relatesTo.relation !== Relation.REPLY)
     if (awaitsTarget || (waitsForFile && queued.isResend)) blockedChats.add(to)
@@ -109,8 +110,9 @@ function difference<Restore extends { id: string }>(
 }
 
 /**
- * Prunes rows that are past the server's dedup window. A resent message may then still wait in this
- * device's queue, so dedup entries are kept for the maximum TTL longer.
+ * Prunes rows that are older than the server's dedup window. A resent message may still be in this
+ * device's queue when the window ends, so dedup entries are kept for the window plus the maximum
+ * TTL.
  */
 async function pruneExpired(
   tx: WriteTransaction,
@@ -142,12 +144,12 @@ async function resendSince(tx: WriteTransaction, me: string, sinceMs: number): P
   for (const acceptance of accepted) {
     const { acceptedAtMs: _, ...queued } = acceptance
     const content = await currentContent(tx, me, acceptance)
-    // A deleted message is resent with an empty body if its deletion follows, because a group
-    // rejects the deletion of a ref that it has lost.
+    // If a message's deletion will also be sent, resend the message first with an empty body. A
+    // group rejects a deletion whose target message was lost in the restore.
     if (!content || (content.type === 'deleted' && !deleted.has(queued.id))) continue
     tx.put('outbox', { ...queued, ...encodeBody(content), isResend: true })
   }
-  // A message without a response may have lost its file too.
+  // The restore may also have lost the files of unconfirmed messages, so upload them again.
   for (const { to, sortKey, kind, relatesTo } of await tx.scan('outbox')) {
     if (kind === Kind.FILE)
       tx.put('transfers', { chat: to, sortKey, type: 'upload', owner: me, relatesTo })

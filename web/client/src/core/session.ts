@@ -1,9 +1,10 @@
 /**
  * Sans-I/O state machine for one connection: frames and timestamps go in, effects come out.
  *
- * It preserves the order within each conversation and retries, with the same ids, whatever has no
- * final response. See docs/PROTOCOL.md for the sending rules. Every connection uses new producer
- * ids, which is always safe. Times are milliseconds since the Unix epoch on the device's clock.
+ * It preserves the order within each conversation, and retries each message with the same id until
+ * it gets a final response. See docs/PROTOCOL.md for the sending rules. Every connection uses new
+ * producer ids, which is always safe. Times are milliseconds since the Unix epoch on the device's
+ * clock.
  */
 
 import { create } from '@bufbuild/protobuf'
@@ -49,7 +50,10 @@ export interface OutgoingMessage {
   sentAtMs?: number
   /** Ref of an already accepted message. If set, this is only a status query. */
   statusOf?: Cursor
-  /** Whether the server had accepted this message before it was restored from a backup. */
+  /**
+   * Whether this message is being resent because the server was restored from a backup after
+   * accepting it.
+   */
   isResend?: boolean
   /** For a resent group message: the last member removal before it was first accepted. */
   lastRemoval?: Cursor
@@ -83,14 +87,14 @@ export type Effect =
   | { type: 'read'; from: string; upTo: Cursor }
   | { type: 'ephemeral'; event: EphemeralEvent }
   /**
-   * The session is over. Without a goodbye, either the connection is dead or a new session is
-   * needed to recover.
+   * The session is over. If `goodbye` is unset, either the connection is dead or the client needs a
+   * new session to recover from an error.
    */
   | { type: 'ended'; goodbye?: Goodbye }
 
 /**
- * Flow control window. A slow network must deliver it within the 30 s after which the server closes
- * the session.
+ * Flow control window. It must be small enough for a slow network to deliver within 30 s, after
+ * which the server closes the session.
  */
 const WINDOW_BYTES = 128n * 1024n
 /** The server is pinged after this long without a frame. */
@@ -101,7 +105,8 @@ const PONG_TIMEOUT_MS = 10_000
 const BACKOFF_MS = { first: 250, max: 30_000 }
 
 /**
- * A send time further ahead of the server's clock than this came from a wrong clock and is reset.
+ * A send time that is further ahead of the server's clock than this is assumed to come from an
+ * incorrect clock and is reset.
  */
 const CLOCK_AHEAD_MAX_MS = 60_000
 
@@ -228,7 +233,7 @@ export class Session {
       case 'receipts':
         return [{ type: 'receipts', receipts: frame.value }]
       case 'ack':
-        // The next session's hello repeats the rejected acknowledgement.
+        // If the acknowledgement was rejected, reconnect: the next hello sends the cursor again.
         if (frame.value.error || !frame.value.cursor) return [{ type: 'ended' }]
         return [{ type: 'acknowledged', cursor: fromWire(frame.value.cursor) }]
       case 'read': {
@@ -298,7 +303,7 @@ export class Session {
     const index = lane?.inFlight.findIndex((message) => message.id === response.id) ?? -1
     const message = lane?.inFlight[index]
     if (!lane || !message) return []
-    // The next session measures the server's clock again.
+    // Reconnect to get a fresh reading of the server's clock.
     if (response.error?.code === Code.CLOCK_AHEAD) return [{ type: 'ended' }]
     lane.inFlight.splice(index, 1)
     this.#inFlight -= 1
@@ -414,8 +419,8 @@ export function toWire({ incarnation, seq }: Cursor): WireCursor {
 }
 
 /**
- * Rejects a message locally. A grossly oversized frame would close this session and every later
- * one.
+ * Rejects an oversized message without sending it. The server closes the session on a frame that is
+ * far too large, and every later session would send the same frame again.
  */
 function rejectTooLarge(message: OutgoingMessage): Effect {
   const response = create(SendResponseSchema, {

@@ -235,7 +235,7 @@ export interface ReceiptRange {
   last: number
 }
 
-/** A message that has no response from the server yet. */
+/** A message that the server has not responded to yet. */
 export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
   relatesTo?: RelatesTo
   /** The target as it was before this revision, for rolling back on rejection. */
@@ -243,8 +243,8 @@ export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
 }
 
 /**
- * A sent message that the server accepted, kept in case the server is restored from a backup. Holds
- * no content.
+ * A sent message that the server accepted, kept so that it can be resent if the server is restored
+ * from a backup. The content is not included.
  */
 export interface AcceptedMessage
   extends Pick<OutboxRow, 'to' | 'sortKey' | 'id' | 'sentAtMs' | 'relatesTo' | 'lastRemoval'> {
@@ -422,7 +422,7 @@ export const PRESENCE_HIDDEN = 'Presence hidden'
 
 /**
  * Whether a group must be accepted like a message request. Groups created by an application's
- * backend need no consent.
+ * backend do not need consent.
  */
 export const needsConsent = (id: string): boolean => isGroup(id) && !id.startsWith('group.app.')
 

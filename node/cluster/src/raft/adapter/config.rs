@@ -20,7 +20,7 @@ pub(crate) fn config(timing: &Timing, shard: &str) -> Config {
         // is longer than the heartbeat interval, so that most syncs finish within it under load.
         heartbeat_interval: millis(timing.heartbeat.max(timing.election_min / 2)),
         // The `election` module starts elections. openraft uses these values only as the vote
-        // timeout, and as the period after leader contact during which it grants no vote.
+        // timeout, and as the period after leader contact during which it rejects vote requests.
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_min) + 1,
         install_snapshot_timeout: millis(timing.snapshot_chunk_timeout),
@@ -33,9 +33,9 @@ pub(crate) fn config(timing: &Timing, shard: &str) -> Config {
         // `RaftGroup::enforce_retention` decides what is purged from the log.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // Disables openraft's ticker. `heartbeat` and `election` replace it, with one exception: a
-        // leader that is removed from its group would not step down. That cannot happen, because a
-        // leader is never removed.
+        // Disables openraft's ticker; the `heartbeat` and `election` modules replace it. The only
+        // difference is that a leader removed from its group would not step down, but a leader is
+        // never removed.
         enable_tick: false,
         enable_elect: false,
         // The node's ticker sends the heartbeats of all groups together, so that they share calls,

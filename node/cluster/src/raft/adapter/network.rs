@@ -13,7 +13,7 @@ use openraft::error::{
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::SnapshotResponse;
 use openraft::{ErrorSubject, ErrorVerb, RPCTypes, RaftNetwork, RaftNetworkFactory};
-use roost_base::types::{NodeId, ReplicaId};
+use roost_base::ids::{NodeId, ReplicaId};
 
 use super::super::log::LogStore;
 use super::super::replication::{AppendSender, CallError, Remote, Remotes};

@@ -18,15 +18,15 @@ use super::to_storage_error;
 
 pub(crate) struct StateMachine {
     applier: Applier,
-    states: Arc<StateGenerations>,
+    generations: Arc<StateGenerations>,
     log: LogStore,
 }
 
 impl StateMachine {
-    pub(crate) fn new(applier: Applier, states: Arc<StateGenerations>, log: LogStore) -> Self {
+    pub(crate) fn new(applier: Applier, generations: Arc<StateGenerations>, log: LogStore) -> Self {
         Self {
             applier,
-            states,
+            generations,
             log,
         }
     }
@@ -35,21 +35,24 @@ impl StateMachine {
         let received = match handle {
             SnapshotData::Received(received) => received,
             SnapshotData::Frozen(frozen) => {
-                let home = self.states.reserve();
-                snapshot::copy(frozen, home, &self.states)?
+                let prefix = self.generations.reserve();
+                snapshot::copy(frozen, prefix, &self.generations)?
             }
-            SnapshotData::Empty => return Err(mismatch("the snapshot was never received")),
+            SnapshotData::Empty => {
+                return Err(snapshot_mismatch_error("the snapshot was never received"));
+            }
         };
         let matches_meta = *meta == snapshot::meta(&received.progress);
         let last_log_id = received.progress.applied.filter(|_| matches_meta);
-        let last_log_id = last_log_id
-            .ok_or_else(|| mismatch("the snapshot's state does not match its metadata"))?;
-        let batch = self.states.switch_batch(received.home)?;
-        self.states
+        let last_log_id = last_log_id.ok_or_else(|| {
+            snapshot_mismatch_error("the snapshot's state does not match its metadata")
+        })?;
+        let batch = self.generations.switch_batch(received.prefix)?;
+        self.generations
             .while_open(|_| self.log.clear_for_snapshot(batch, last_log_id))?;
         self.log.sync().await?;
-        self.applier.switch(received.home, received.progress);
-        self.states.sweep()
+        self.applier.switch(received.prefix, received.progress);
+        self.generations.sweep()
     }
 
     fn storage_error(
@@ -62,7 +65,7 @@ impl StateMachine {
     }
 }
 
-fn mismatch(detail: &str) -> Error {
+fn snapshot_mismatch_error(detail: &str) -> Error {
     Error::Corrupt {
         what: "snapshot",
         detail: detail.to_owned(),
@@ -95,7 +98,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> ViewSnapshotBuilder {
         ViewSnapshotBuilder {
             flush_result: self.applier.flush().map(drop),
-            states: self.states.clone(),
+            generations: self.generations.clone(),
             log: self.log.clone(),
         }
     }
@@ -121,19 +124,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// "Builds" a snapshot by taking a point-in-time view of the current state. This shows openraft up
-/// to which index the log may be purged.
+/// "Builds" a snapshot by taking a point-in-time view of the current state. openraft uses the
+/// snapshot's index to decide how far the log may be purged.
 pub(crate) struct ViewSnapshotBuilder {
     /// The result of applying the deferred entries, returned with the snapshot.
     flush_result: Result<(), Error>,
-    states: Arc<StateGenerations>,
+    generations: Arc<StateGenerations>,
     log: LogStore,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for ViewSnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
         let flush_result = std::mem::replace(&mut self.flush_result, Ok(()));
-        let current = flush_result.and_then(|()| snapshot::current(&self.states));
+        let current = flush_result.and_then(|()| snapshot::current(&self.generations));
         current.map_err(|error| {
             to_storage_error(
                 &self.log,

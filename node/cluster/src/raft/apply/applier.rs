@@ -14,28 +14,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use prost::Message as _;
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 use roost_base::{metrics, versions};
 use roost_proto::storage::Batch as Commands;
 use roost_state::shard::{Effects, Machine, RowCache, Txn};
-use roost_state::storage::keys::{Home, Key};
+use roost_state::storage::keys::{Key, StatePrefix};
 use roost_state::storage::{Batch, Column, Error, Op, value};
 
 use super::super::types::{
     BatchBytes, Entry, Outcomes, Payload, Progress, StoredMembership, codec,
 };
-use super::states::StateGenerations;
+use super::generations::StateGenerations;
 
 /// Maximum size of the deferred entries, in bytes.
 const DEFERRED_BYTES_MAX: usize = 512 * 1024;
 
-/// Receives the effects of batches that this replica proposed, and of state machines whose effects
-/// every node acts on. Must not block.
+/// Receives the effects of batches that this replica proposed, or of all batches if the state
+/// machine has effects on every replica. Must not block.
 pub type EffectSink = Arc<dyn Fn(Effects) + Send + Sync>;
 
 pub(crate) struct Applier {
     replica: ReplicaId,
-    states: Arc<StateGenerations>,
+    generations: Arc<StateGenerations>,
     machine: Arc<dyn Machine>,
     effects: EffectSink,
     progress: Progress,
@@ -59,14 +59,14 @@ struct DeferredEntries {
 impl Applier {
     pub(crate) fn open(
         replica: ReplicaId,
-        states: Arc<StateGenerations>,
+        generations: Arc<StateGenerations>,
         machine: Arc<dyn Machine>,
         effects: EffectSink,
     ) -> Result<Self, Error> {
         Ok(Self {
             replica,
-            progress: states.progress()?,
-            states,
+            progress: generations.progress()?,
+            generations,
             machine,
             effects,
             row_cache: RowCache::default(),
@@ -92,9 +92,9 @@ impl Applier {
         Ok(&self.progress)
     }
 
-    /// Switches to another state with the given progress.
-    pub(crate) fn switch(&mut self, home: Home, progress: Progress) {
-        self.states.switch(home);
+    /// Switches to another generation of the state, with the given progress.
+    pub(crate) fn switch(&mut self, prefix: StatePrefix, progress: Progress) {
+        self.generations.switch(prefix);
         self.deferred.take();
         self.replace_row_cache(RowCache::default());
         self.progress = progress;
@@ -106,14 +106,14 @@ impl Applier {
         &mut self,
         entries: impl IntoIterator<Item = Entry>,
     ) -> Result<Vec<Outcomes>, Error> {
-        let before = self.deferred.entries.len();
+        let previous_len = self.deferred.entries.len();
         self.deferred.add(entries);
-        let new = &self.deferred.entries[before..];
-        let is_awaited = new.iter().any(|entry| self.needs_effects(entry));
+        let new_entries = &self.deferred.entries[previous_len..];
+        let is_awaited = new_entries.iter().any(|entry| self.needs_effects(entry));
         if !is_awaited && self.deferred.bytes <= DEFERRED_BYTES_MAX {
-            return Ok(vec![Outcomes::default(); new.len()]);
+            return Ok(vec![Outcomes::default(); new_entries.len()]);
         }
-        Ok(self.flush()?.split_off(before))
+        Ok(self.flush()?.split_off(previous_len))
     }
 
     /// Whether this node needs an entry's outcome and effects immediately.
@@ -131,17 +131,17 @@ impl Applier {
         Ok(outcomes)
     }
 
-    /// Applies entries in a single write: all of them, or up to the first that requests a snapshot
+    /// Applies entries in a single write, stopping after the first entry that requests a snapshot
     /// for a consistency check.
     fn apply_batch(
         &mut self,
         entries: &mut impl Iterator<Item = Entry>,
         outcomes: &mut Vec<Outcomes>,
     ) -> Result<(), Error> {
-        let view = self.states.view();
+        let view = self.generations.view();
         // The cache stays empty if anything below fails.
         let row_cache = self.replace_row_cache(RowCache::default());
-        let mut txn = Txn::with_cache(view.store().as_ref(), view.home(), row_cache);
+        let mut txn = Txn::with_cache(view.store().as_ref(), view.prefix(), row_cache);
         let mut progress = self.progress.clone();
         let (mut effects, mut needs_snapshot) = (Vec::new(), false);
         while !needs_snapshot && let Some(entry) = entries.next() {
@@ -170,10 +170,10 @@ impl Applier {
             progress.applied = Some(entry.log_id);
         }
         let (mut ops, row_cache) = txn.finish();
-        ops.push(progress_row(view.home(), &progress));
-        self.states.write(Batch(ops))?;
+        ops.push(progress_row(view.prefix(), &progress));
+        self.generations.write(Batch(ops))?;
         if needs_snapshot {
-            self.states.capture_check_snapshot()?;
+            self.generations.capture_check_snapshot()?;
         }
         self.replace_row_cache(row_cache);
         self.progress = progress;
@@ -181,7 +181,7 @@ impl Applier {
             .into_iter()
             .for_each(|effects: Effects| (self.effects)(effects));
         drop(view);
-        self.states.sweep()
+        self.generations.sweep()
     }
 
     fn replace_row_cache(&mut self, rows: RowCache) -> RowCache {
@@ -193,10 +193,10 @@ impl Applier {
 
 impl DeferredEntries {
     fn add(&mut self, entries: impl IntoIterator<Item = Entry>) {
-        let before = self.entries.len();
+        let previous_len = self.entries.len();
         self.entries.extend(entries);
-        let new = self.entries[before..].iter();
-        let bytes: usize = new.map(codec::entry_bytes).sum();
+        let new_entries = self.entries[previous_len..].iter();
+        let bytes: usize = new_entries.map(codec::entry_bytes).sum();
         self.bytes += bytes;
         self.gauge.increment(bytes as f64);
         self.non_empty.store(true, Ordering::Relaxed);
@@ -240,8 +240,8 @@ fn decode(bytes: bytes::Bytes) -> Result<Commands, Error> {
     }
 }
 
-fn progress_row(home: Home, progress: &Progress) -> Op {
-    let key = Key::RaftState(home).encode();
+fn progress_row(prefix: StatePrefix, progress: &Progress) -> Op {
+    let key = Key::RaftState(prefix).encode();
     let value = value::encode_raw(&key, &codec::encode(progress));
     Op::Put(Column::State, key, value)
 }

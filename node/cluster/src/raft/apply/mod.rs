@@ -2,9 +2,9 @@
 //! stored.
 
 mod applier;
-mod states;
+mod generations;
 
 pub(super) use self::applier::Applier;
 pub use self::applier::EffectSink;
-pub use self::states::View;
-pub(super) use self::states::{StateGenerations, read_progress};
+pub use self::generations::View;
+pub(super) use self::generations::{StateGenerations, read_progress};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use roost_base::types::{NodeId, ReplicaId};
+use roost_base::ids::{NodeId, ReplicaId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -47,7 +47,7 @@ impl Candidate {
                 };
                 tokio::select! {
                     () = tokio::time::sleep_until(check_at) => {}
-                    () = changed(&mut unreachable) => {}
+                    () = wait_for_change(&mut unreachable) => {}
                 }
             }
             self.campaign().await;
@@ -101,7 +101,7 @@ impl Candidate {
 
     /// Sends a pre-vote request to the voters, and starts an election if a majority grants it.
     async fn campaign(&self) {
-        let before = self.local.contact.last_leader_contact();
+        let previous_contact = self.local.contact.last_leader_contact();
         if !self
             .local
             .log
@@ -111,14 +111,14 @@ impl Candidate {
             return;
         }
         // Another candidate was faster, or the leader has returned.
-        if self.local.contact.last_leader_contact() != before {
+        if self.local.contact.last_leader_contact() != previous_contact {
             return;
         }
         self.local.contact.record_leader_contact();
         // An error means that the group has stopped, which the next iteration detects.
         let _ = self.local.raft.trigger().elect().await;
-        // openraft syncs the replica's own vote before it requests the others, so the wait for
-        // their responses starts here.
+        // openraft syncs this replica's own vote before it requests votes from the other replicas,
+        // so the wait for their responses starts here.
         let _ = self.local.raft.with_raft_state(|_| ()).await;
         self.local.contact.record_leader_contact();
     }
@@ -167,7 +167,7 @@ impl Candidate {
 
 /// Deadline for a replica's next pre-vote request.
 enum ElectionDeadline {
-    /// At this time, unless there is leader contact first.
+    /// Expires at this time, unless the leader makes contact first.
     At(Instant),
     /// No deadline: the replica is the leader or is not a voter.
     Never,
@@ -185,7 +185,7 @@ fn other_voters(members: &StoredMembership, me: ReplicaId) -> BTreeMap<ReplicaId
 }
 
 /// Completes when the set of unreachable nodes changes. Never completes if the sender was dropped.
-async fn changed(unreachable: &mut watch::Receiver<BTreeSet<NodeId>>) {
+async fn wait_for_change(unreachable: &mut watch::Receiver<BTreeSet<NodeId>>) {
     if unreachable.changed().await.is_err() {
         std::future::pending::<()>().await;
     }

@@ -37,7 +37,7 @@ impl Voter {
             ServerState::Leader => self.0.contact.quorum_silence(),
             _ => self.0.contact.last_leader_contact().elapsed(),
         };
-        let last = self.0.log.last();
+        let last_log_id = self.0.log.last();
         // On a slow disk a new leader sends its first heartbeat late.
         let silence_min = self
             .0
@@ -45,9 +45,9 @@ impl Voter {
             .pre_vote_silence_min()
             .max(self.0.log.election_sync_time());
         let is_granted = silence >= silence_min
-            && request.last_log_id >= last
+            && request.last_log_id >= last_log_id
             && self.0.log.can_sync_in_time(self.0.timing.election_max);
-        let response = VoteResponse::new(metrics.vote, last, is_granted);
+        let response = VoteResponse::new(metrics.vote, last_log_id, is_granted);
         Ok(encode_message(&response))
     }
 }

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use roost_base::types::{NodeId, ReplicaId};
+use roost_base::ids::{NodeId, ReplicaId};
 use roost_proto::peer::{Heartbeat, Heartbeats, HeartbeatsResponse, Request, request, response};
 
 use super::{RaftGroup, Role};
@@ -52,8 +52,8 @@ impl RaftGroup {
         if let Some(index) = self.state.needed_from() {
             self.contact.set_needed_from(index);
         }
-        let silent = self.contact.silent_members(self.timing.heartbeat / 2);
-        if silent.is_empty() {
+        let silent_members = self.contact.silent_members(self.timing.heartbeat / 2);
+        if silent_members.is_empty() {
             return Some(Vec::new());
         }
         let (contact_window, timing) = (self.timing.quorum_silence_max(), self.timing);
@@ -64,11 +64,11 @@ impl RaftGroup {
             && self.log.can_sync_in_time(timing.heartbeat);
         // If every replica acts on committed entries, the core sends the heartbeats, which
         // propagate each commit immediately.
-        if !is_healthy || self.is_watched_everywhere {
+        if !is_healthy || self.has_effects_on_all_replicas {
             return None;
         }
         let needed_from = self.contact.needed_from();
-        let heartbeats = silent.into_iter().map(|(to, node)| {
+        let heartbeats = silent_members.into_iter().map(|(to, node)| {
             let heartbeat = Heartbeat {
                 replica: to.0,
                 term,
@@ -101,7 +101,8 @@ async fn send_batch(peers: Arc<dyn Peers>, node: NodeId, batch: HeartbeatBatch) 
     let response = peers
         .call(node, Lane::Control, timeout.unwrap_or_default(), request)
         .await;
-    let Some(response::Response::Heartbeats(response)) = response.ok().and_then(|a| a.response)
+    let Some(response::Response::Heartbeats(response)) =
+        response.ok().and_then(|reply| reply.response)
     else {
         return;
     };

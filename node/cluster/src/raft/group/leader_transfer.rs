@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 
 use super::super::error::Stopped;
 use super::{RaftGroup, Role};

@@ -6,12 +6,12 @@
 //! and how long to wait. A group sends *no* heartbeats itself. The node's ticker sends them for all
 //! groups every [`Timing::heartbeat`] ([`heartbeat`]), and stops when the disk hangs.
 //!
-//! Submodules: [`state`] exposes a group's state to higher layers, [`members`] changes its
+//! Submodules: [`state`] exposes a group's state to higher layers, [`membership`] changes its
 //! membership, [`leader_transfer`] moves its leadership, and [`purge`] removes old log entries.
 
 pub mod heartbeat;
 mod leader_transfer;
-mod members;
+mod membership;
 mod purge;
 mod state;
 
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, InitializeError, RaftError};
 use parking_lot::Mutex;
 use prost::Message as _;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::failure::Reason;
 use roost_proto::peer::raft_request::Body;
 use roost_proto::peer::{Failure, RaftRequest, RaftResponse};
@@ -36,7 +36,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-pub use self::members::{ChangeError, DesiredReplicas, Members, MembershipStep};
+pub use self::membership::{ChangeError, DesiredReplicas, Members, MembershipStep};
 use self::state::RestartPoint;
 pub use self::state::{GroupFailure, LeaderInfo, LogEnd, Role, State, StateWatch};
 use super::adapter::{self, LinkFactory, StateMachine};
@@ -83,7 +83,7 @@ pub struct RaftGroup {
     state: StateWatch,
     leader_info: watch::Receiver<LeaderInfo>,
     has_deferred: Arc<AtomicBool>,
-    states: Arc<StateGenerations>,
+    generations: Arc<StateGenerations>,
     log: LogStore,
     follower: Follower,
     voter: Voter,
@@ -91,8 +91,8 @@ pub struct RaftGroup {
     purge_tracker: Mutex<PurgeTracker>,
     contact: LastContact,
     timing: Timing,
-    /// See [`Machine::is_watched_everywhere`].
-    is_watched_everywhere: bool,
+    /// See [`Machine::has_effects_on_all_replicas`].
+    has_effects_on_all_replicas: bool,
     /// Task that updates `leader_info`.
     leader_watch_task: JoinHandle<()>,
     /// Task that starts elections.
@@ -115,7 +115,7 @@ impl RaftGroup {
     /// error, the node must exit.
     pub async fn open(config: GroupConfig) -> Result<Self, storage::Error> {
         let replica = config.replica;
-        let states = Arc::new(StateGenerations::open(
+        let generations = Arc::new(StateGenerations::open(
             config.store.clone(),
             config.shard,
             replica,
@@ -125,13 +125,13 @@ impl RaftGroup {
             config.store,
             config.syncer,
             config.log_cache_bytes_max,
-            states.progress()?.applied,
+            generations.progress()?.applied,
         )
         .await?;
-        let is_watched_everywhere = config.machine.has_effects_on_all_replicas();
-        let applier = Applier::open(replica, states.clone(), config.machine, config.effects)?;
+        let has_effects_on_all_replicas = config.machine.has_effects_on_all_replicas();
+        let applier = Applier::open(replica, generations.clone(), config.machine, config.effects)?;
         let has_deferred = applier.deferred_flag();
-        let machine = StateMachine::new(applier, states.clone(), log.clone());
+        let machine = StateMachine::new(applier, generations.clone(), log.clone());
         let (contact, timing) = (LastContact::new(replica), config.timing);
         let remotes = Remotes {
             me: replica,
@@ -156,7 +156,12 @@ impl RaftGroup {
                 })
         })?;
         let (leader_info, watch_leader) = state::watch_leadership(&raft, contact.clone(), restart);
-        let state = StateWatch::new(&raft, states.clone(), log.first_error().clone(), restart);
+        let state = StateWatch::new(
+            &raft,
+            generations.clone(),
+            log.first_error().clone(),
+            restart,
+        );
         let local = Local {
             raft,
             log,
@@ -171,19 +176,19 @@ impl RaftGroup {
             replica,
             follower: Follower::new(local.clone()),
             voter: Voter(local.clone()),
-            snapshots: SnapshotReceiver::new(local.clone(), states.clone()),
+            snapshots: SnapshotReceiver::new(local.clone(), generations.clone()),
             purge_tracker: Mutex::new(PurgeTracker::new(local.log.extent())),
             leader_watch_task: tokio::spawn(watch_leader),
             election_task: tokio::spawn(candidate.run()),
             state,
             leader_info,
             has_deferred,
-            states,
+            generations,
             raft: local.raft,
             log: local.log,
             contact: local.contact,
             timing,
-            is_watched_everywhere,
+            has_effects_on_all_replicas,
         })
     }
 
@@ -271,15 +276,15 @@ impl RaftGroup {
     /// [`ReadError`] if this replica is not the leader, no majority responds, or the group has
     /// stopped.
     pub async fn confirm_read(&self) -> Result<(), ReadError> {
-        // openraft waits for only one heartbeat interval, and a follower does not respond while it
-        // syncs entries.
+        // Retry, because openraft waits for only one heartbeat interval, and a follower does not
+        // respond while it syncs entries.
         let deadline = Instant::now() + self.log.election_sync_time();
         loop {
             match self.confirm_once().await {
                 Err(ReadError::NoQuorum) if Instant::now() < deadline => {
                     tokio::time::sleep(READ_RETRY_DELAY).await;
                 }
-                confirmed => return confirmed,
+                result => return result,
             }
         }
     }
@@ -324,7 +329,7 @@ impl RaftGroup {
     /// served. On a follower, it is at least as recent as the last [`RaftGroup::catch_up`].
     #[must_use]
     pub fn view(&self) -> View {
-        self.states.view()
+        self.generations.view()
     }
 
     /// Takes a snapshot of the applied state.
@@ -332,15 +337,15 @@ impl RaftGroup {
     /// # Errors
     /// Fails if the store cannot be read or the state is corrupt.
     pub fn export(&self) -> Result<Export, storage::Error> {
-        let snapshot = self.states.snapshot()?;
+        let snapshot = self.generations.snapshot()?;
         Ok(Export::new(snapshot, self.timing.snapshot_lifetime))
     }
 
-    /// Takes the snapshot of the state after the latest `CheckConsistency` command, if any. Call
-    /// this regularly: the snapshot is held until then.
+    /// Removes and returns the snapshot captured after the latest `CheckConsistency` command, if
+    /// any. Call this regularly, because the snapshot is held until it is taken.
     #[must_use]
     pub fn take_check_snapshot(&self) -> Option<Export> {
-        let snapshot = self.states.take_check_snapshot()?;
+        let snapshot = self.generations.take_check_snapshot()?;
         Some(Export::new(snapshot, self.timing.snapshot_lifetime))
     }
 
@@ -433,9 +438,9 @@ impl RaftGroup {
         Ok(RaftResponse { body: body? })
     }
 
-    /// Returns how long this replica has had neither leader contact nor responses from a majority
-    /// of the voters. A leader counts only the responses: its own heartbeats do not prove that it
-    /// is connected.
+    /// Returns the time since this replica last had contact with a leader or responses from a
+    /// majority of the voters. A leader counts only the responses: its own heartbeats do not prove
+    /// that it is connected.
     #[must_use]
     pub fn silence(&self) -> Duration {
         let quorum_silence = self.contact.quorum_silence();
@@ -445,7 +450,8 @@ impl RaftGroup {
         }
     }
 
-    /// Returns the time since another replica last responded, or since this one was opened.
+    /// Returns the time since the given replica last responded or, if it never has, since this
+    /// replica was opened.
     #[must_use]
     pub fn silence_of(&self, replica: ReplicaId) -> Duration {
         self.contact.silence_of(replica)
@@ -453,7 +459,7 @@ impl RaftGroup {
 
     /// Stops the group and waits until it no longer writes. The replica can then be reopened.
     pub async fn shutdown(&self) {
-        self.states.close();
+        self.generations.close();
         if self.raft.shutdown().await.is_err() {
             tracing::warn!(replica = %self.replica, "the group had already stopped because of an error");
         }
@@ -462,7 +468,7 @@ impl RaftGroup {
 
 impl Drop for RaftGroup {
     fn drop(&mut self) {
-        self.states.close();
+        self.generations.close();
         self.leader_watch_task.abort();
         self.election_task.abort();
     }

@@ -16,7 +16,8 @@ const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(5);
 impl RaftGroup {
     /// Applies the entries that this replica deferred as a follower, and purges log entries that
     /// all replicas have. Call this regularly: nothing else limits how stale [`RaftGroup::view`]
-    /// gets, and log entries that stay longer are flushed from the store's memory to its files.
+    /// gets, and log entries that are not purged promptly get flushed from the store's memory to
+    /// disk files.
     ///
     /// # Errors
     /// Same as [`RaftGroup::enforce_retention`].
@@ -32,8 +33,8 @@ impl RaftGroup {
 
     /// Purges the log entries that all replicas have, and those that exceed `retention`. Returns
     /// the index up to which a purge was triggered, if any. Call this several times per
-    /// [`LogRetention::age_max`]: an entry's age is measured from the last call before it was
-    /// written.
+    /// [`LogRetention::age_max`], because an entry's age is measured from the last call that
+    /// preceded its write.
     ///
     /// # Errors
     /// Fails if the store cannot remove replaced or incomplete generations.
@@ -46,7 +47,7 @@ impl RaftGroup {
 
     async fn purge(&self, retention: Option<LogRetention>) -> Result<Option<u64>, storage::Error> {
         self.snapshots.discard_stalled().await?;
-        self.states.sweep()?;
+        self.generations.sweep()?;
         let (extent, needed_from) = (self.log.extent(), self.contact.needed_from());
         let target = {
             let mut tracker = self.purge_tracker.lock();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use openraft::error::Fatal;
 use openraft::metrics::RaftServerMetrics;
-use roost_base::types::{NodeId, ReplicaId};
+use roost_base::ids::{NodeId, ReplicaId};
 use roost_state::storage::Error;
 use tokio::sync::watch;
 
@@ -168,7 +168,7 @@ pub(super) struct RestartPoint {
 #[derive(Clone)]
 pub struct StateWatch {
     metrics: watch::Receiver<Metrics>,
-    states: Arc<StateGenerations>,
+    generations: Arc<StateGenerations>,
     first_error: FirstError,
     restart: RestartPoint,
 }
@@ -178,14 +178,14 @@ type ServerMetrics = RaftServerMetrics<u64, NodeId>;
 impl StateWatch {
     pub(super) fn new(
         raft: &Raft,
-        states: Arc<StateGenerations>,
+        generations: Arc<StateGenerations>,
         first_error: FirstError,
         restart: RestartPoint,
     ) -> Self {
         let metrics = raft.metrics();
         Self {
             metrics,
-            states,
+            generations,
             first_error,
             restart,
         }
@@ -228,9 +228,9 @@ impl StateWatch {
         let metrics = self.metrics.borrow();
         let replication = metrics.replication.as_ref()?;
         let members = metrics.membership_config.membership().nodes();
-        let mut others = members.filter(|(id, _)| **id != metrics.id);
+        let mut other_members = members.filter(|(id, _)| **id != metrics.id);
         let next = |last: Option<u64>| last.map_or(0, |last| last + 1);
-        others.try_fold(next(metrics.last_log_index), |lowest, (id, _)| {
+        other_members.try_fold(next(metrics.last_log_index), |lowest, (id, _)| {
             // A new leader's metrics initially lack the other replicas, in which case the result is
             // unknown.
             let matched = replication.get(id)?;
@@ -265,7 +265,7 @@ impl StateWatch {
             voters: membership.voter_ids().map(ReplicaId).collect(),
             is_joint: membership.get_joint_config().len() > 1,
             purged: metrics.purged.map(|id| id.index),
-            generation: self.states.home().generation,
+            generation: self.generations.prefix().generation,
             failure: failure.and_then(|fatal| classify_failure(fatal, &self.first_error)),
         }
     }
@@ -340,8 +340,8 @@ pub(super) fn watch_leadership(
     (receiver, task)
 }
 
-/// `metrics` may be slightly older than `server`. In that case they change again, which triggers
-/// another call.
+/// Builds the `LeaderInfo`. `metrics` may be slightly older than `server`; in that case `metrics`
+/// is about to change, which triggers another call.
 fn leader_info(server: &ServerMetrics, metrics: &Metrics, restart: RestartPoint) -> LeaderInfo {
     let membership = server.membership_config.membership();
     let role = role(server.state);

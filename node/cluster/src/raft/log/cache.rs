@@ -57,11 +57,15 @@ impl Cache {
         }
         let mut bytes = 0;
         let entries = self.entries.iter().skip(skip).take(count);
-        let fitting = entries.enumerate().take_while(|(nth, entry)| {
+        let entries_within_limit = entries.enumerate().take_while(|(position, entry)| {
             bytes += entry_bytes(entry);
-            *nth == 0 || bytes <= bytes_max
+            *position == 0 || bytes <= bytes_max
         });
-        Some(fitting.map(|(_, entry)| entry.clone()).collect())
+        Some(
+            entries_within_limit
+                .map(|(_, entry)| entry.clone())
+                .collect(),
+        )
     }
 
     /// Removes all entries up to and including this index.

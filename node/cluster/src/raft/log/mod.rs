@@ -7,12 +7,12 @@
 //! retained for slow followers do not slow down startup. Reads never start before the purge marker,
 //! where the store would have to skip over deleted entries.
 //!
-//! [`cache`] holds the newest entries, [`recovery`] reads the log at startup, and [`purge`] decides
+//! [`cache`] holds the newest entries, [`recovery`] reads the log at startup, and [`retention`] decides
 //! how much of the log is retained.
 
 mod cache;
-mod purge;
 mod recovery;
+mod retention;
 
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
@@ -22,16 +22,16 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 use roost_state::storage::keys::{Key, log_entries};
 use roost_state::storage::{Batch, Column, Error, Store, value};
 use tokio::sync::oneshot;
 
 use self::cache::Cache;
-use self::purge::Extent;
-pub use self::purge::LogRetention;
-pub(super) use self::purge::PurgeTracker;
 use self::recovery::recover;
+use self::retention::Extent;
+pub use self::retention::LogRetention;
+pub(super) use self::retention::PurgeTracker;
 use super::error::FirstError;
 use super::types::codec::{self, entry_bytes};
 use super::types::{AppendRequest, Entry, LogId, Vote};
@@ -89,7 +89,7 @@ impl LogStore {
             Cache::new(cache_bytes_max),
             applied,
         )?;
-        let opened = Self(Arc::new(LogInner {
+        let log_store = Self(Arc::new(LogInner {
             replica,
             store,
             syncer,
@@ -97,11 +97,12 @@ impl LogStore {
             log: RwLock::new(log),
             installing: Mutex::new(None),
         }));
-        opened.sync().await?;
-        Ok(opened)
+        log_store.sync().await?;
+        Ok(log_store)
     }
 
-    /// Returns the group's first error. Its other components also record their errors here.
+    /// Returns the slot for the group's first error. The group's other components also record their
+    /// errors in it.
     pub(super) fn first_error(&self) -> &FirstError {
         &self.0.first_error
     }
@@ -124,8 +125,8 @@ impl LogStore {
         self.0.log.read().vote
     }
 
-    /// Whether a vote would become durable in time: no sync has been running for longer than
-    /// `timeout` or the typical election sync time on this disk, whichever is greater.
+    /// Whether a vote would become durable in time. True unless a sync has been running for longer
+    /// than both `timeout` and the typical election sync time on this disk.
     pub(super) fn can_sync_in_time(&self, timeout: Duration) -> bool {
         let since = self.0.syncer.outstanding_since();
         since.is_none_or(|since| since.elapsed() <= timeout.max(self.election_sync_time()))
@@ -185,8 +186,9 @@ impl LogStore {
     }
 
     /// Fills in the entries omitted between `prev_log_id` and the last entry, up to the maximum
-    /// append size. Returns false if the log may now hold different entries: openraft continues a
-    /// deposed leader's appends, and would read entries written by the new leader.
+    /// append size. Returns false if the log may have changed since the request was built: openraft
+    /// keeps sending a deposed leader's appends, which would otherwise pick up entries written by
+    /// the new leader.
     pub(super) fn fill_entries(&self, request: &mut AppendRequest) -> Result<bool, Error> {
         let log = self.0.log.read();
         // The vote is saved before the log is truncated for a new leader.
@@ -262,8 +264,8 @@ impl LogStore {
         for entry in entries {
             let index = entry.log_id.index;
             if log.purged.is_some_and(|purged| index <= purged.index) {
-                // The state already has this entry. Only openraft's test suite does this, never
-                // openraft itself.
+                // The state already has this entry. Only openraft's test suite appends purged
+                // entries, never openraft itself.
                 continue;
             }
             if next.is_some_and(|next| next != index) {
@@ -283,8 +285,8 @@ impl LogStore {
         let mut log = self.0.log.write();
         let last = match (log.first, from.checked_sub(1)) {
             (Some(first), Some(previous)) if first <= previous => {
-                let kept = self.0.scan(previous, from, usize::MAX)?;
-                kept.last().map(|entry| entry.log_id)
+                let retained_entries = self.0.scan(previous, from, usize::MAX)?;
+                retained_entries.last().map(|entry| entry.log_id)
             }
             _ => log.purged,
         };
@@ -365,7 +367,7 @@ impl LogInner {
             .scan(Column::Log, log_entries(self.replica, start..end))
         {
             let (key, value) = row?;
-            let entry = open_entry(&key, value, start + entries.len() as u64)?;
+            let entry = decode_entry(&key, value, start + entries.len() as u64)?;
             bytes += entry_bytes(&entry);
             if bytes > bytes_max && !entries.is_empty() {
                 return Ok(entries);
@@ -416,8 +418,8 @@ impl Log {
     }
 }
 
-/// Builds the log of a new replica whose state ends with `last`: its vote and the first entry after
-/// that.
+/// Builds the batch that initializes the log of a new replica whose state ends at `last`. It
+/// contains the vote and the first entry after `last`.
 pub(super) fn initial_log_batch(
     replica: ReplicaId,
     last: LogId,
@@ -448,7 +450,7 @@ pub(super) fn is_complete(request: &AppendRequest) -> bool {
     first.is_none_or(|first| first == next)
 }
 
-fn open_entry(key: &Bytes, value: Bytes, index: u64) -> Result<Entry, Error> {
+fn decode_entry(key: &Bytes, value: Bytes, index: u64) -> Result<Entry, Error> {
     const KIND: &str = "log entry";
     let entry: Entry = codec::decode(KIND, value::decode_raw(KIND, key, value)?)?;
     if entry.log_id.index == index {
@@ -459,12 +461,12 @@ fn open_entry(key: &Bytes, value: Bytes, index: u64) -> Result<Entry, Error> {
 }
 
 fn gap_error(index: u64) -> Error {
-    corrupt(&format!(
+    corruption_error(&format!(
         "the entry at index {index} is missing or out of order"
     ))
 }
 
-fn corrupt(detail: &str) -> Error {
+fn corruption_error(detail: &str) -> Error {
     Error::Corrupt {
         what: "log",
         detail: detail.to_owned(),

@@ -1,13 +1,13 @@
 //! Loads a log when its replica is opened, reading only the entries that the state lacks.
 
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 use roost_state::storage::keys::{Key, log_entries};
 use roost_state::storage::{Column, Error, Store};
 
 use super::super::types::codec::read_row;
 use super::super::types::{LogId, Vote};
 use super::cache::Cache;
-use super::{Log, corrupt, gap_error, open_entry};
+use super::{Log, corruption_error, decode_entry, gap_error};
 
 /// Loads the log. Fails if it is corrupt, has gaps, or does not contain `applied`, the last entry
 /// in the state.
@@ -29,21 +29,21 @@ pub(super) fn recover(
     };
     let after_marker = purged.map_or(0, |id| id.index + 1);
     // Also read the last applied entry, to verify that the log matches the state.
-    let in_log = applied.filter(|applied| applied.index >= after_marker);
-    let start = in_log.map_or(after_marker, |applied| applied.index);
+    let applied_in_log = applied.filter(|applied| applied.index >= after_marker);
+    let start = applied_in_log.map_or(after_marker, |applied| applied.index);
     let rows = store.scan(Column::Log, log_entries(replica, start..u64::MAX));
     for (index, row) in (start..).zip(rows) {
         let (key, value) = row?;
-        let entry = open_entry(&key, value, index)?;
+        let entry = decode_entry(&key, value, index)?;
         if Some(entry.log_id) <= log.last {
-            return Err(corrupt("the entries are not in order"));
+            return Err(corruption_error("the entries are not in order"));
         }
-        if in_log.is_some_and(|applied| applied.index == index && applied != entry.log_id) {
-            return Err(corrupt("the last applied entry is not in the log"));
+        if applied_in_log.is_some_and(|applied| applied.index == index && applied != entry.log_id) {
+            return Err(corruption_error("the last applied entry is not in the log"));
         }
         log.append(entry);
     }
-    match in_log {
+    match applied_in_log {
         Some(_) if log.first.is_none() => return Err(gap_error(start)),
         Some(_) => log.first = Some(after_marker),
         None => {}

@@ -102,29 +102,29 @@ async fn append_request(log: &mut LogStore, start: u64, end: u64) -> AppendReque
 }
 
 /// An append is limited in size and never empty, whether its entries are cached or are filled in
-/// later because the other replica lacks them. The test uses entries of which two fill an append,
-/// and one oversized entry.
+/// later because the other replica lacks them. The test uses entries sized so that only two fit in
+/// an append, and one oversized entry.
 #[tokio::test]
 async fn append_is_size_limited_and_never_empty() {
     let disk = MemoryStore::new();
     let mut log = open(&disk).await.unwrap();
-    let large = |index| Entry {
+    let large_entry = |index| Entry {
         log_id: log_id(1, 1, index),
         payload: Payload::Normal(BatchBytes(vec![0; APPEND_BYTES_MAX * 2 / 5].into())),
     };
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
-    log.blocking_append((0..6).map(large)).await.unwrap();
+    log.blocking_append((0..6).map(large_entry)).await.unwrap();
     for (start, expected) in [(0, vec![5]), (4, vec![4, 5])] {
         let mut append = append_request(&mut log, start, 6).await;
         assert_eq!(indexes(&append.entries), expected);
         log.fill_entries(&mut append).unwrap();
         assert_eq!(indexes(&append.entries), [start, start + 1]);
     }
-    let huge = Entry {
+    let oversized_entry = Entry {
         log_id: log_id(1, 1, 6),
         payload: Payload::Normal(BatchBytes(vec![0; APPEND_BYTES_MAX * 2].into())),
     };
-    log.blocking_append([huge]).await.unwrap();
+    log.blocking_append([oversized_entry]).await.unwrap();
     let mut append = append_request(&mut log, 6, 7).await;
     log.fill_entries(&mut append).unwrap();
     assert_eq!(indexes(&append.entries), [6]);
@@ -135,17 +135,17 @@ async fn append_is_size_limited_and_never_empty() {
 #[tokio::test]
 async fn append_is_not_filled_from_changed_log() {
     let (_, mut log) = log_with_ten_entries().await;
-    let all = append_request(&mut log, 3, 8).await;
+    let full_request = append_request(&mut log, 3, 8).await;
     let last_only = AppendRequest {
-        entries: all.entries[4..].to_vec(),
-        ..all.clone()
+        entries: full_request.entries[4..].to_vec(),
+        ..full_request.clone()
     };
     let mut request = last_only.clone();
     assert!(log.fill_entries(&mut request).unwrap());
-    assert_eq!(request.entries, all.entries);
-    assert!(log.fill_entries(&mut all.clone()).unwrap());
+    assert_eq!(request.entries, full_request.entries);
+    assert!(log.fill_entries(&mut full_request.clone()).unwrap());
     log.save_vote(&Vote::new(2, 2)).await.unwrap();
-    assert!(!log.fill_entries(&mut all.clone()).unwrap());
+    assert!(!log.fill_entries(&mut full_request.clone()).unwrap());
     log.save_vote(&Vote::new(1, 1)).await.unwrap();
 
     log.purge(log_id(1, 1, 4)).await.unwrap();
@@ -153,11 +153,11 @@ async fn append_is_not_filled_from_changed_log() {
 
     let (_, mut log) = log_with_ten_entries().await;
     log.truncate(log_id(1, 1, 6)).await.unwrap();
-    let others = (6..10).map(|index| Entry {
+    let new_leader_entries = (6..10).map(|index| Entry {
         log_id: log_id(2, 2, index),
         ..entry(index)
     });
-    log.blocking_append(others).await.unwrap();
+    log.blocking_append(new_leader_entries).await.unwrap();
     assert!(!log.fill_entries(&mut last_only.clone()).unwrap());
 }
 
@@ -194,9 +194,9 @@ async fn rejects_gap_on_open_and_read() {
     assert!(is_corrupt(&open(&disk).await));
 }
 
-/// Opening a log reads only the entries that the state lacks. It detects corruption in those, and a
-/// log that does not match the state. The state ends with entry 6, and entries on either side of it
-/// are corrupted or removed.
+/// Opening a log reads only the entries that the state lacks. It detects corruption in those
+/// entries, and a log that does not match the state. The state ends with entry 6, and entries on
+/// either side of it are corrupted or removed.
 #[tokio::test]
 async fn open_reads_only_unapplied_entries() {
     let applied = Some(log_id(1, 1, 6));
@@ -207,16 +207,16 @@ async fn open_reads_only_unapplied_entries() {
     };
     let (disk, log) = log_with_ten_entries().await;
     disk.flip_bit(Column::Log, &key(5));
-    let opened = open_with_applied(&disk, applied).await.unwrap();
+    let reopened_log = open_with_applied(&disk, applied).await.unwrap();
     let purged_and_last = |log: &LogStore| (log.extent().purged, log.extent().last);
-    assert_eq!(purged_and_last(&opened), purged_and_last(&log));
-    assert!(is_corrupt(&opened.read(0..10, usize::MAX)));
+    assert_eq!(purged_and_last(&reopened_log), purged_and_last(&log));
+    assert!(is_corrupt(&reopened_log.read(0..10, usize::MAX)));
     assert_eq!(
-        indexes(&opened.read(6..10, usize::MAX).unwrap()),
+        indexes(&reopened_log.read(6..10, usize::MAX).unwrap()),
         [6, 7, 8, 9]
     );
     assert_eq!(
-        indexes(&opened.read(0..5, usize::MAX).unwrap()),
+        indexes(&reopened_log.read(0..5, usize::MAX).unwrap()),
         [0, 1, 2, 3, 4]
     );
 

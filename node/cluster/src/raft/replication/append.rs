@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::super::log::{LogStore, is_complete};
 use super::super::types::codec::entry_bytes;
 use super::super::types::{AppendRequest, AppendResponse, LogId, Vote, VoteRequest};
-use super::remote::{CallError, Remote};
+use super::rpc_client::{CallError, Remote};
 use crate::peer::Lane;
 
 /// Timeout for one append, after which the entries are resent. This is only a safeguard: data loss
@@ -91,10 +91,11 @@ impl AppendSender {
     }
 
     /// Whether this append can be skipped. openraft sends an empty append after each commit, and
-    /// the next entries wait for its response. Only the leader's state is read, though, so a
-    /// follower can learn of a commit from the next entries or heartbeat. openraft also treats the
-    /// response as proof that the follower is alive and in agreement; that proof is then at most
-    /// half a heartbeat interval older than openraft assumes.
+    /// the next entries wait for its response. But reads are served only by the leader, so it is
+    /// enough for a follower to learn of a commit from the next entries or heartbeat. openraft also
+    /// treats the response as proof that the follower is alive and accepts this leader; when the
+    /// append is skipped, that proof is at most half a heartbeat interval older than openraft
+    /// assumes.
     fn is_redundant(&self, request: &AppendRequest) -> bool {
         let is_recent = |at: Instant| at.elapsed() < self.remote.timing.heartbeat / 2;
         request.entries.is_empty() && self.last_success_at.is_some_and(is_recent)
@@ -123,10 +124,10 @@ impl AppendSender {
         let in_flight = self.in_flight.insert(in_flight);
         let (sent_at, result) = tokio::select! {
             outcome = in_flight.wait(request) => outcome,
-            // The entries are not resent, so without other leader contact the follower would start
-            // an election.
-            higher = wait_for_higher_vote(&self.remote, request, deadline), if is_retry => {
-                let response = AppendResponse::HigherVote(higher);
+            // The entries are not resent, so send a heartbeat; without leader contact, the follower
+            // would start an election.
+            higher_vote = wait_for_higher_vote(&self.remote, request, deadline), if is_retry => {
+                let response = AppendResponse::HigherVote(higher_vote);
                 (Instant::now(), Ok(AppendOutcome { response, remote_last: None }))
             }
         };
@@ -148,7 +149,7 @@ async fn wait_for_higher_vote(
 ) -> Vote {
     let heartbeat = empty_append(request.vote, request.prev_log_id, request.leader_commit);
     match remote.append_empty(&heartbeat, deadline).await {
-        Ok(AppendResponse::HigherVote(higher)) => higher,
+        Ok(AppendResponse::HigherVote(higher_vote)) => higher_vote,
         _ => std::future::pending().await,
     }
 }
@@ -159,8 +160,8 @@ struct InFlightAppend {
     prev: Option<LogId>,
     last: Option<LogId>,
     sent_at: Instant,
-    /// Never locked. openraft requires its networks to be `Sync`, and the mutex makes the future
-    /// `Sync`.
+    /// The mutex is never locked. openraft requires its network types to be `Sync`, and the mutex
+    /// makes the future `Sync`.
     response: Mutex<BoxFuture<'static, Result<AppendOutcome, CallError>>>,
 }
 
@@ -307,7 +308,7 @@ pub(crate) fn empty_append(
     }
 }
 
-/// Returns the last entry of a log that has accepted this request.
+/// Returns the id of the last entry that the request covers, or `prev_log_id` if it has no entries.
 fn last_log_id_after(request: &AppendRequest) -> Option<LogId> {
     let last = request.entries.last().map(|entry| entry.log_id);
     last.or(request.prev_log_id)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_base::types::{NodeId, ReplicaId};
+use roost_base::ids::{NodeId, ReplicaId};
 use tokio::time::Instant;
 
 use super::super::types::{Membership, StoredMembership};
@@ -119,7 +119,8 @@ impl LastContact {
         self.state.lock().leader_contact
     }
 
-    /// Returns the time since another replica last responded, or since this one was opened.
+    /// Returns the time since the given replica last responded or, if it never has, since this
+    /// replica was opened.
     pub(crate) fn silence_of(&self, replica: ReplicaId) -> Duration {
         self.state.lock().silence_of(replica)
     }
@@ -191,7 +192,7 @@ mod tests {
         StoredMembership::new(None, Membership::new(sets, nodes))
     }
 
-    /// A majority has been silent for as long as its longest-silent member.
+    /// The quorum's silence is that of the least recently responsive member needed for a majority.
     #[tokio::test(start_paused = true)]
     async fn quorum_silence_tracks_majority_of_voters() {
         let contact = LastContact::new(ReplicaId(1));

@@ -5,9 +5,9 @@
 mod append;
 mod follower;
 mod last_contact;
-mod remote;
+mod rpc_client;
 
 pub(super) use self::append::{AppendSender, empty_append};
 pub(super) use self::follower::{Follower, Local};
 pub(super) use self::last_contact::{LastContact, is_majority};
-pub(super) use self::remote::{CallError, Remote, Remotes};
+pub(super) use self::rpc_client::{CallError, Remote, Remotes};

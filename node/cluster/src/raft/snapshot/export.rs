@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 use roost_proto::peer::Checksum;
 use roost_state::storage::Error;
-use roost_state::storage::keys::Home;
+use roost_state::storage::keys::StatePrefix;
 use tokio::time::Instant;
 
 use super::super::types::codec::{decode_message, encode_message};
@@ -14,12 +14,12 @@ use super::super::types::{FrozenState, LogId, Vote};
 use super::transfer::{Chunk, ChunkReader};
 
 /// A snapshot of the state that is read once, from the first row to the last. It keeps deleted rows
-/// on disk, so drop it by [`Export::expires_at`].
+/// on disk, so drop it no later than [`Export::expires_at`].
 pub struct Export {
     chunks: ChunkReader,
     last: Option<LogId>,
     expires_at: Instant,
-    home: Home,
+    prefix: StatePrefix,
 }
 
 impl Export {
@@ -27,7 +27,7 @@ impl Export {
         let expires_at = Instant::now() + ttl;
         Self {
             last: snapshot.progress.applied,
-            home: snapshot.home,
+            prefix: snapshot.prefix,
             chunks: ChunkReader::new(snapshot, Vote::default(), expires_at),
             expires_at,
         }
@@ -42,8 +42,8 @@ impl Export {
 
     /// Returns the state's replica and generation.
     #[must_use]
-    pub fn home(&self) -> Home {
-        self.home
+    pub fn prefix(&self) -> StatePrefix {
+        self.prefix
     }
 
     /// Returns the term and leader of the last entry in the state.
@@ -68,8 +68,11 @@ impl Export {
     /// # Errors
     /// Same as [`Export::next_chunk`].
     pub fn skip_chunk(&mut self) -> Result<Option<u64>, Error> {
-        let before = self.chunks.bytes();
-        Ok(self.chunks.next()?.map(|_| self.chunks.bytes() - before))
+        let previous_bytes = self.chunks.bytes();
+        Ok(self
+            .chunks
+            .next()?
+            .map(|_| self.chunks.bytes() - previous_bytes))
     }
 
     /// Returns the checksum of the rows read so far. It is independent of the replica.
@@ -80,14 +83,14 @@ impl Export {
             index: self.last.map_or(0, |last| last.index),
             rows: total.rows,
             checksum: total.checksum,
-            was_equal: false,
+            matched_last_check: false,
         }
     }
 }
 
 /// The contents of one [`Export`] chunk.
 pub struct ExportedRows {
-    /// Pairs of key (without the replica prefix) and payload (without its seal).
+    /// Pairs of key (without the state prefix) and payload (without its checksum).
     pub rows: Vec<(Bytes, Option<Bytes>)>,
     /// Whether this is the last chunk of the state.
     pub is_last: bool,

@@ -19,7 +19,7 @@ use super::transfer::{self, Chunk, ChunkResponse, ChunkWriter};
 /// Receives and installs the snapshots for one replica.
 pub(crate) struct SnapshotReceiver {
     local: Local,
-    states: Arc<StateGenerations>,
+    generations: Arc<StateGenerations>,
     /// The single incoming transfer. A newer transfer replaces an older one.
     incoming: Mutex<Incoming>,
     /// The progress of `incoming`, readable while a chunk is being written.
@@ -43,10 +43,10 @@ struct Incoming {
 }
 
 impl SnapshotReceiver {
-    pub(crate) fn new(local: Local, states: Arc<StateGenerations>) -> Self {
+    pub(crate) fn new(local: Local, generations: Arc<StateGenerations>) -> Self {
         Self {
             local,
-            states,
+            generations,
             incoming: Mutex::default(),
             progress: parking_lot::Mutex::default(),
         }
@@ -124,7 +124,7 @@ impl SnapshotReceiver {
         }
         if chunk.number == 0 {
             self.abort_transfer(incoming).map_err(stopped_failure)?;
-            incoming.writer = Some(ChunkWriter::new(self.states.reserve(), &chunk));
+            incoming.writer = Some(ChunkWriter::new(self.generations.reserve(), &chunk));
         }
         let Some(writer) = &mut incoming.writer else {
             return Ok(ChunkResponse::Rejected(
@@ -132,7 +132,7 @@ impl SnapshotReceiver {
             ));
         };
         let vote = chunk.vote;
-        match writer.accept(&self.states, chunk) {
+        match writer.accept(&self.generations, chunk) {
             Ok(None) => Ok(ChunkResponse::Next),
             Ok(Some(received)) => {
                 incoming.writer = None;
@@ -149,33 +149,33 @@ impl SnapshotReceiver {
 
     fn record_progress(&self, bytes: u64) {
         let mut progress = self.progress.lock();
-        let before = progress.map_or(0, |progress| progress.bytes);
+        let previous_bytes = progress.map_or(0, |progress| progress.bytes);
         *progress = Some(ReceiveProgress {
-            bytes: before + bytes,
+            bytes: previous_bytes + bytes,
             last_chunk_at: Instant::now(),
         });
     }
 
     async fn install(&self, vote: Vote, received: ReceivedState) -> Result<ChunkResponse, Failure> {
-        let home = received.home;
+        let prefix = received.prefix;
         let snapshot = Snapshot {
             meta: transfer::meta(&received.progress),
             snapshot: Box::new(SnapshotData::Received(received)),
         };
         self.local.log.begin_install(snapshot.meta.last_log_id);
-        let installed = self.local.raft.install_full_snapshot(vote, snapshot).await;
+        let result = self.local.raft.install_full_snapshot(vote, snapshot).await;
         self.local.log.end_install();
-        let response = installed.map_err(stopped_failure)?;
+        let response = result.map_err(stopped_failure)?;
         // openraft may have decided that it does not need the snapshot, in which case this removes
         // its rows.
-        self.states.abandon(home).map_err(stopped_failure)?;
+        self.generations.abandon(prefix).map_err(stopped_failure)?;
         Ok(ChunkResponse::Installed(response.vote))
     }
 
     fn abort_transfer(&self, incoming: &mut Incoming) -> Result<(), storage::Error> {
         *self.progress.lock() = None;
         match incoming.writer.take() {
-            Some(writer) => self.states.abandon(writer.home()),
+            Some(writer) => self.generations.abandon(writer.prefix()),
             None => Ok(()),
         }
     }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use roost_base::limits::ByteThrottle;
 use roost_base::metrics;
+use roost_base::rate_limits::ByteThrottle;
 use roost_proto::peer::raft_request;
 use roost_state::storage;
 use tokio::time::Instant;
@@ -63,8 +63,9 @@ impl SnapshotSender {
         }
         let limits = Arc::clone(&self.limits);
         let _permit = limits.try_acquire().ok_or(SendError::Busy)?;
-        let boosted = (self.timeouts > 0).then(|| limits.rate_limiter.for_retry(self.timeouts));
-        let rate_limiter = boosted.as_ref().unwrap_or(&limits.rate_limiter);
+        let retry_limiter =
+            (self.timeouts > 0).then(|| limits.rate_limiter.for_retry(self.timeouts));
+        let rate_limiter = retry_limiter.as_ref().unwrap_or(&limits.rate_limiter);
         let expires_at = Instant::now() + self.remote.timing.snapshot_lifetime;
         let mut chunks = ChunkReader::new(snapshot, vote, expires_at);
         loop {
@@ -103,7 +104,7 @@ impl SnapshotSender {
         let probe = empty_append(vote, last_log_id, last_log_id);
         Ok(match self.remote.append_empty(&probe, deadline).await? {
             AppendResponse::Success => Some(vote),
-            AppendResponse::HigherVote(higher) => Some(higher),
+            AppendResponse::HigherVote(higher_vote) => Some(higher_vote),
             AppendResponse::PartialSuccess(_) | AppendResponse::Conflict => None,
         })
     }
@@ -133,7 +134,7 @@ impl SnapshotSender {
     }
 
     /// Records a timeout, so that the next attempt uses a higher rate. That may delay messages, but
-    /// a snapshot that never arrives would cost the shard a replica.
+    /// a snapshot that never arrives would leave the shard one replica short.
     fn record_timeout(&mut self, bytes: u64) {
         self.timeouts += 1;
         metrics::EXPIRED_SNAPSHOTS.handle().increment(1);

@@ -1,13 +1,13 @@
 //! Per-node snapshot limits: all replicas on a node share one rate limit, and only a few snapshots
 //! are sent at a time.
 //!
-//! A node that has been down needs a snapshot of every shard. Without a rate limit, these would
-//! starve messages of network bandwidth and of the receiver's disk. Without a concurrency limit,
-//! all of them might time out. A replica that gets no permit therefore holds no view of its state,
-//! and retries later with a newer one. A snapshot that timed out at the shared rate gets its own,
-//! higher rate; otherwise it would never arrive.
+//! A node that has been down needs a snapshot of every shard. Without a rate limit, these snapshots
+//! would starve message traffic of network and disk bandwidth. Without a concurrency limit, all of
+//! them might time out. A replica that gets no permit releases its view of the state and retries
+//! later with a newer view. A snapshot that timed out at the shared rate gets its own, higher rate;
+//! otherwise it would never arrive.
 
-use roost_base::limits::ByteThrottle;
+use roost_base::rate_limits::ByteThrottle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Maximum number of snapshots that a node sends concurrently; the rest wait. With two, no

@@ -2,16 +2,16 @@
 //! into a new generation.
 //!
 //! A snapshot is not built in advance: it is the state at the moment it is needed. The sender
-//! verifies every row's checksum, so corruption never propagates. The receiver reseals each row
-//! under its new key. Each chunk has its own checksum and number, and the last chunk carries the
-//! count and checksum of all rows. A chunk that is missing, corrupt or in an unknown format aborts
-//! the transfer. The received state is rejected unless it contains the progress that the sender
-//! announced.
+//! verifies every row's checksum, so corruption never propagates. The receiver recomputes each
+//! row's checksum for its new key. Each chunk has its own checksum and number, and the last chunk
+//! carries the count and checksum of all rows. A chunk that is missing, corrupt or in an unknown
+//! format aborts the transfer. The received state is rejected unless it contains the progress that
+//! the sender announced.
 
 use bytes::{Bytes, BytesMut};
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_state::storage::keys::{Home, home_range};
+use roost_state::storage::keys::{StatePrefix, generation_range};
 use roost_state::storage::{Batch, Column, Error, value};
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ use super::super::types::{
     FrozenState, Progress, ReceivedState, Snapshot, SnapshotData, SnapshotMeta, Vote, random_id,
 };
 
-/// Size limit for the rows in a chunk, in bytes. The row that reaches it is the chunk's last.
+/// Size limit for the rows in a chunk, in bytes. A chunk ends with the row that reaches the limit.
 pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 const ROW_KIND: &str = "snapshot row";
@@ -36,8 +36,8 @@ pub(crate) struct Chunk {
     pub vote: Vote,
     /// The progress of the state in the snapshot.
     pub progress: Progress,
-    /// Pairs of key (without the home prefix) and payload (without its seal). The payload is `None`
-    /// for key-only rows.
+    /// Pairs of key (without the state prefix) and payload (without its checksum). The payload is
+    /// `None` for key-only rows.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
     /// Set in the last chunk.
     pub total: Option<Total>,
@@ -64,8 +64,8 @@ pub(crate) enum ChunkResponse {
 }
 
 /// Takes a snapshot of the current state.
-pub(crate) fn current(states: &StateGenerations) -> Result<Snapshot, Error> {
-    let snapshot = states.snapshot()?;
+pub(crate) fn current(generations: &StateGenerations) -> Result<Snapshot, Error> {
+    let snapshot = generations.snapshot()?;
     Ok(Snapshot {
         meta: meta(&snapshot.progress),
         snapshot: Box::new(SnapshotData::Frozen(snapshot)),
@@ -104,7 +104,7 @@ impl ChunkReader {
             stream: random_id(),
             vote,
             number: 0,
-            next_key: home_range(snapshot.home).start,
+            next_key: generation_range(snapshot.prefix).start,
             total: Total::default(),
             bytes: 0,
             is_done: false,
@@ -145,8 +145,8 @@ impl ChunkReader {
     }
 
     fn next_rows(&mut self) -> Result<Vec<(Bytes, Option<Bytes>)>, Error> {
-        let range = home_range(self.snapshot.home);
-        let prefix_len = home_prefix_len(self.snapshot.home);
+        let range = generation_range(self.snapshot.prefix);
+        let prefix_len = encoded_prefix_len(self.snapshot.prefix);
         let mut rows = Vec::new();
         let mut bytes = 0;
         for row in self
@@ -187,52 +187,52 @@ impl Total {
 
 /// Receives the chunks of one transfer.
 pub(crate) struct ChunkWriter {
-    home: Home,
+    prefix: StatePrefix,
     stream: u64,
     vote: Vote,
     progress: Progress,
-    next: u32,
+    next_number: u32,
     total: Total,
 }
 
 impl ChunkWriter {
-    /// Starts a transfer into `home`, using the fields of the first chunk. That chunk must also be
-    /// passed to [`ChunkWriter::accept`].
-    pub(crate) fn new(home: Home, first: &Chunk) -> Self {
+    /// Starts a transfer into the generation at `prefix`, using the fields of the first chunk. That
+    /// chunk must also be passed to [`ChunkWriter::accept`].
+    pub(crate) fn new(prefix: StatePrefix, first: &Chunk) -> Self {
         Self {
-            home,
+            prefix,
             stream: first.stream,
             vote: first.vote,
             progress: first.progress.clone(),
-            next: 0,
+            next_number: 0,
             total: Total::default(),
         }
     }
 
-    /// Returns the generation that receives the rows.
-    pub(crate) fn home(&self) -> Home {
-        self.home
+    /// Returns the prefix of the generation that receives the rows.
+    pub(crate) fn prefix(&self) -> StatePrefix {
+        self.prefix
     }
 
     /// Whether this is a resend of the last accepted chunk, whose response was lost.
     pub(crate) fn is_duplicate(&self, chunk: &Chunk) -> bool {
-        self.stream == chunk.stream && chunk.number.checked_add(1) == Some(self.next)
+        self.stream == chunk.stream && chunk.number.checked_add(1) == Some(self.next_number)
     }
 
     /// Writes a chunk's rows without syncing. Returns the complete state after the last chunk.
     pub(crate) fn accept(
         &mut self,
-        states: &StateGenerations,
+        generations: &StateGenerations,
         chunk: Chunk,
     ) -> Result<Option<ReceivedState>, Error> {
-        if (chunk.stream, chunk.number, chunk.vote) != (self.stream, self.next, self.vote) {
+        if (chunk.stream, chunk.number, chunk.vote) != (self.stream, self.next_number, self.vote) {
             return Err(corrupt_snapshot("a chunk is missing"));
         }
         if chunk.progress != self.progress {
             return Err(corrupt_snapshot("the chunks belong to different states"));
         }
         let mut batch = Batch::default();
-        let prefix = home_range(self.home).start;
+        let prefix = generation_range(self.prefix).start;
         for (suffix, payload) in chunk.rows {
             self.total.add(&suffix, payload.as_ref());
             let mut key = BytesMut::with_capacity(prefix.len() + suffix.len());
@@ -242,25 +242,25 @@ impl ChunkWriter {
             let value = payload.map_or(Bytes::new(), |payload| value::encode_raw(&key, &payload));
             batch.put(Column::State, key, value);
         }
-        states.write(batch)?;
-        self.next += 1;
+        generations.write(batch)?;
+        self.next_number += 1;
         match chunk.total {
             None => Ok(None),
-            Some(total) => self.finish(states, total).map(Some),
+            Some(total) => self.finish(generations, total).map(Some),
         }
     }
 
-    fn finish(&self, states: &StateGenerations, total: Total) -> Result<ReceivedState, Error> {
+    fn finish(&self, generations: &StateGenerations, total: Total) -> Result<ReceivedState, Error> {
         if total != self.total && !failpoints::on(Failpoint::SnapshotUnchecked) {
             return Err(corrupt_snapshot("row count or checksum mismatch"));
         }
-        if read_progress(states.view().store().as_ref(), self.home)? != self.progress {
+        if read_progress(generations.view().store().as_ref(), self.prefix)? != self.progress {
             return Err(corrupt_snapshot(
                 "the snapshot's state does not match its metadata",
             ));
         }
         Ok(ReceivedState {
-            home: self.home,
+            prefix: self.prefix,
             progress: self.progress.clone(),
         })
     }
@@ -269,23 +269,23 @@ impl ChunkWriter {
 /// Copies a snapshot into another generation on the same node.
 pub(crate) fn copy(
     snapshot: FrozenState,
-    home: Home,
-    states: &StateGenerations,
+    prefix: StatePrefix,
+    generations: &StateGenerations,
 ) -> Result<ReceivedState, Error> {
     let mut reader = ChunkReader::new(snapshot, Vote::default(), Instant::now());
     let mut writer = None;
     while let Some(chunk) = reader.next()? {
-        let writer = writer.get_or_insert_with(|| ChunkWriter::new(home, &chunk));
-        if let Some(received) = writer.accept(states, chunk)? {
+        let writer = writer.get_or_insert_with(|| ChunkWriter::new(prefix, &chunk));
+        if let Some(received) = writer.accept(generations, chunk)? {
             return Ok(received);
         }
     }
     Err(corrupt_snapshot("the last chunk is missing"))
 }
 
-/// Returns the length of a key's home prefix.
-fn home_prefix_len(home: Home) -> usize {
-    home_range(home).start.len()
+/// Returns the length of an encoded state prefix, in bytes.
+fn encoded_prefix_len(prefix: StatePrefix) -> usize {
+    generation_range(prefix).start.len()
 }
 
 pub(crate) fn corrupt_snapshot(detail: &str) -> Error {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use openraft::testing::log_id;
 use proptest::prelude::*;
-use roost_base::types::{ReplicaId, ShardId};
+use roost_base::ids::{ReplicaId, ShardId};
 use roost_state::storage::keys::Key;
 use roost_state::storage::memory::MemoryStore;
 use roost_state::storage::{Read as _, Store as _};
@@ -16,11 +16,11 @@ use super::super::super::types::StoredMembership;
 use super::super::super::types::codec::{self, decode_message, encode_message};
 use super::*;
 
-const FROM: Home = Home {
+const FROM: StatePrefix = StatePrefix {
     replica: ReplicaId(1),
     generation: 0,
 };
-const TO: Home = Home {
+const TO: StatePrefix = StatePrefix {
     replica: ReplicaId(2),
     generation: 7,
 };
@@ -47,8 +47,9 @@ fn state(sizes: &[usize]) -> (MemoryStore, FrozenState) {
         put(Key::Entry(FROM, "user", seq as u64), payload);
     }
     store.write(batch).unwrap();
-    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
-    let SnapshotData::Frozen(snapshot) = *current(&states).unwrap().snapshot else {
+    let generations =
+        StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let SnapshotData::Frozen(snapshot) = *current(&generations).unwrap().snapshot else {
         unreachable!("expected a snapshot of the local state");
     };
     (store, snapshot)
@@ -64,22 +65,24 @@ fn chunks(snapshot: FrozenState) -> Vec<Chunk> {
 }
 
 fn receive(store: &MemoryStore, chunks: Vec<Chunk>) -> Result<Option<ReceivedState>, Error> {
-    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), TO.replica).unwrap();
+    let generations =
+        StateGenerations::open(Arc::new(store.clone()), ShardId(0), TO.replica).unwrap();
     let mut writer = ChunkWriter::new(TO, &chunks[0]);
     let mut received = None;
     for chunk in chunks {
-        received = writer.accept(&states, chunk)?;
+        received = writer.accept(&generations, chunk)?;
     }
     Ok(received)
 }
 
-/// Returns the rows of a generation: keys without the home prefix, and values without their seal.
-fn rows(store: &MemoryStore, home: Home) -> BTreeMap<Bytes, Option<Bytes>> {
-    let rows = store.scan(Column::State, home_range(home));
+/// Returns the rows of a generation: keys without the state prefix, and values without their
+/// checksum.
+fn rows(store: &MemoryStore, prefix: StatePrefix) -> BTreeMap<Bytes, Option<Bytes>> {
+    let rows = store.scan(Column::State, generation_range(prefix));
     rows.map(|row| {
         let (key, value) = row.unwrap();
         let payload = (!value.is_empty()).then(|| value::decode_raw("row", &key, value).unwrap());
-        (key.slice(home_prefix_len(home)..), payload)
+        (key.slice(encoded_prefix_len(prefix)..), payload)
     })
     .collect()
 }
@@ -97,7 +100,7 @@ proptest! {
             prop_assert!(bytes <= CHUNK_BYTES_MAX + 150_000);
         }
         let received = receive(&target, chunks).unwrap().expect("the last chunk should complete the transfer");
-        prop_assert_eq!(received.home, TO);
+        prop_assert_eq!(received.prefix, TO);
         prop_assert_eq!(received.progress.applied, Some(log_id(3, 1, 99)));
         prop_assert_eq!(rows(&source, FROM), rows(&target, TO));
     }
@@ -126,8 +129,9 @@ proptest! {
 fn corrupt_row_is_not_sent() {
     let (store, _) = state(&[10; 3]);
     store.flip_bit(Column::State, &Key::Entry(FROM, "user", 1).encode());
-    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
-    let SnapshotData::Frozen(snapshot) = *current(&states).unwrap().snapshot else {
+    let generations =
+        StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let SnapshotData::Frozen(snapshot) = *current(&generations).unwrap().snapshot else {
         unreachable!("expected a snapshot of the local state");
     };
     let mut reader = ChunkReader::new(snapshot, Vote::default(), Instant::now());
@@ -139,30 +143,33 @@ fn corrupt_row_is_not_sent() {
 fn snapshot_is_isolated_from_later_writes() {
     let (store, snapshot) = state(&[10; 3]);
     let mut batch = Batch::default();
-    batch.delete_range(Column::State, home_range(FROM));
+    batch.delete_range(Column::State, generation_range(FROM));
     store.write(batch).unwrap();
     let received = receive(&MemoryStore::new(), chunks(snapshot)).unwrap();
     assert!(received.is_some());
 }
 
-/// The next start removes the rows of an incomplete install. A view keeps its generation on disk.
+/// The rows of an incomplete install are removed on the next startup. A view keeps its generation
+/// on disk.
 #[test]
 fn removes_only_unused_generations() {
     let (store, snapshot) = state(&[10; 3]);
-    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
-    let leftover = states.reserve();
-    copy(snapshot, leftover, &states).unwrap();
+    let generations =
+        StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let leftover = generations.reserve();
+    copy(snapshot, leftover, &generations).unwrap();
     assert!(!rows(&store, leftover).is_empty());
-    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let generations =
+        StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
     assert!(rows(&store, leftover).is_empty());
     assert!(!rows(&store, FROM).is_empty());
 
-    let view = states.view();
-    states.switch(states.reserve());
-    states.sweep().unwrap();
+    let view = generations.view();
+    generations.switch(generations.reserve());
+    generations.sweep().unwrap();
     assert!(!rows(&store, FROM).is_empty());
     drop(view);
-    states.sweep().unwrap();
+    generations.sweep().unwrap();
     assert!(rows(&store, FROM).is_empty());
 }
 
@@ -171,10 +178,11 @@ fn removes_only_unused_generations() {
 #[test]
 fn closed_state_rejects_writes() {
     let store = MemoryStore::new();
-    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
-    states.close();
+    let generations =
+        StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    generations.close();
     let mut batch = Batch::default();
-    batch.put(Column::State, home_range(FROM).start, "late");
-    assert!(states.write(batch).is_err());
+    batch.put(Column::State, generation_range(FROM).start, "late");
+    assert!(generations.write(batch).is_err());
     assert_eq!(store.unsynced(), 1, "only the open should have written");
 }

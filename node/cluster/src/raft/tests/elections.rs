@@ -4,16 +4,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 use tokio::time::{Instant, sleep};
 
 use super::super::{Role, Timing};
-use super::cluster::Cluster;
+use super::cluster_fixture::Cluster;
 
 /// Longer than any election timeout.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-fn others(number: u64) -> impl Iterator<Item = u64> {
+fn other_nodes(number: u64) -> impl Iterator<Item = u64> {
     (1..=3).filter(move |other| *other != number)
 }
 
@@ -46,9 +46,9 @@ async fn killed_leader_is_replaced_quickly() {
         let mut cluster = Cluster::start(seed).await;
         cluster.commit(1).await;
         sleep(Duration::from_millis(seed % 100 * 7)).await;
-        let dead = cluster.leader().await;
+        let old_leader = cluster.leader().await;
         let killed_at = Instant::now();
-        cluster.crash(dead, 0).await;
+        cluster.crash(old_leader, 0).await;
         cluster.commit(2).await;
         killed_at.elapsed()
     });
@@ -65,11 +65,11 @@ async fn unresponsive_leader_is_replaced() {
         let cluster = Cluster::start(seed).await;
         cluster.commit(1).await;
         sleep(Duration::from_millis(seed % 100 * 7)).await;
-        let silent = cluster.leader().await;
+        let old_leader = cluster.leader().await;
         let partitioned_at = Instant::now();
-        cluster.isolate(silent);
+        cluster.isolate(old_leader);
         cluster.commit(2).await;
-        assert_ne!(cluster.leader().await, silent);
+        assert_ne!(cluster.leader().await, old_leader);
         partitioned_at.elapsed()
     });
     let times = times.await;
@@ -91,9 +91,9 @@ async fn killed_leader_is_replaced_on_slow_disks() {
                 cluster.commit(number).await;
             }
         }
-        let dead = cluster.leader().await;
+        let old_leader = cluster.leader().await;
         let killed_at = Instant::now();
-        cluster.crash(dead, 0).await;
+        cluster.crash(old_leader, 0).await;
         cluster.commit(8).await;
         let elapsed = killed_at.elapsed();
         assert!(
@@ -113,20 +113,20 @@ async fn leader_transfer_completes_on_slow_disks() {
         for number in 1..7 {
             cluster.commit(number).await;
         }
-        let old = cluster.leader().await;
-        let target = others(old).next().unwrap();
+        let old_leader = cluster.leader().await;
+        let target = other_nodes(old_leader).next().unwrap();
         assert!(
             cluster
-                .group(old)
+                .group(old_leader)
                 .wait_until_caught_up(ReplicaId(target))
                 .await
         );
-        let timeout = cluster.group(old).leader_transfer_timeout();
+        let timeout = cluster.group(old_leader).leader_transfer_timeout();
         cluster.group(target).elect().await.unwrap();
         let mut state = cluster.group(target).state();
-        let elected = state.wait_for(|state| state.is_serving());
+        let election = state.wait_for(|state| state.is_serving());
         assert!(
-            tokio::time::timeout(timeout, elected).await.is_ok(),
+            tokio::time::timeout(timeout, election).await.is_ok(),
             "{timeout:?}"
         );
     }
@@ -140,10 +140,10 @@ async fn replica_returning_from_partition_does_not_depose_leader() {
         let cluster = Cluster::start(3_000 + seed).await;
         cluster.commit(1).await;
         let leader = cluster.leader().await;
-        let isolated = others(leader).next().unwrap();
-        cluster.wait_for_catch_up(isolated).await;
+        let follower = other_nodes(leader).next().unwrap();
+        cluster.wait_for_catch_up(follower).await;
         let term = cluster.term(leader);
-        cluster.isolate(isolated);
+        cluster.isolate(follower);
         sleep(SETTLE_TIME).await;
         if has_traffic {
             cluster.commit(2).await;
@@ -163,11 +163,11 @@ async fn follower_that_cannot_receive_does_not_depose_leader() {
         let cluster = Cluster::start(4_000).await;
         cluster.commit(1).await;
         let leader = cluster.leader().await;
-        let blocked = others(leader).next().unwrap();
-        cluster.wait_for_catch_up(blocked).await;
+        let follower = other_nodes(leader).next().unwrap();
+        cluster.wait_for_catch_up(follower).await;
         let term = cluster.term(leader);
-        for other in others(blocked).filter(|other| from_all || *other == leader) {
-            cluster.block(other, blocked);
+        for other in other_nodes(follower).filter(|other| from_all || *other == leader) {
+            cluster.block(other, follower);
         }
         sleep(SETTLE_TIME).await;
         cluster.commit(2).await;
@@ -184,10 +184,10 @@ async fn follower_that_cannot_receive_does_not_depose_leader() {
 async fn leader_whose_entries_are_dropped_is_replaced() {
     let cluster = Cluster::start(4_500).await;
     cluster.commit(1).await;
-    let muted = cluster.leader().await;
-    cluster.mute(muted);
+    let old_leader = cluster.leader().await;
+    cluster.mute(old_leader);
     cluster.commit(2).await;
-    assert_ne!(cluster.leader().await, muted);
+    assert_ne!(cluster.leader().await, old_leader);
 }
 
 /// A leader that can send but not receive is replaced, even though its messages keep reaching the
@@ -197,22 +197,22 @@ async fn leader_that_cannot_receive_is_replaced() {
     for has_proposal in [true, false] {
         let cluster = Cluster::start(5_000).await;
         cluster.commit(1).await;
-        let blocked = cluster.leader().await;
-        for other in others(blocked) {
-            cluster.block(other, blocked);
+        let old_leader = cluster.leader().await;
+        for other in other_nodes(old_leader) {
+            cluster.block(other, old_leader);
         }
-        let group = cluster.group(blocked);
+        let group = cluster.group(old_leader);
         if has_proposal {
-            let stuck_batch = super::cluster::batch(9);
+            let stuck_batch = super::cluster_fixture::batch(9);
             tokio::spawn(async move { group.propose(stuck_batch).await });
         }
         let partitioned_at = Instant::now();
         cluster.commit(2).await;
-        assert_ne!(cluster.leader().await, blocked);
+        assert_ne!(cluster.leader().await, old_leader);
         let elapsed = partitioned_at.elapsed();
         assert!(elapsed < Duration::from_millis(1_500), "{elapsed:?}");
         cluster.heal();
-        cluster.wait_for_catch_up(blocked).await;
+        cluster.wait_for_catch_up(old_leader).await;
     }
 }
 
@@ -243,22 +243,22 @@ async fn replica_with_longer_log_is_elected() {
         let mut cluster = Cluster::start(7_000 + seed).await;
         cluster.commit(1).await;
         let leader = cluster.leader().await;
-        let [behind, ahead] = others(leader).collect::<Vec<_>>()[..] else {
+        let [lagging_node, up_to_date_node] = other_nodes(leader).collect::<Vec<_>>()[..] else {
             panic!("expected three replicas")
         };
-        cluster.isolate(behind);
+        cluster.isolate(lagging_node);
         for number in 2..10 {
             cluster.commit(number).await;
         }
-        cluster.wait_for_catch_up(ahead).await;
+        cluster.wait_for_catch_up(up_to_date_node).await;
         cluster.crash(leader, 0).await;
         cluster.heal();
         let killed_at = Instant::now();
         cluster.commit(10).await;
-        assert_eq!(cluster.leader().await, ahead);
+        assert_eq!(cluster.leader().await, up_to_date_node);
         let elapsed = killed_at.elapsed();
         assert!(elapsed < Duration::from_secs(1), "{elapsed:?}");
-        cluster.wait_for_catch_up(behind).await;
+        cluster.wait_for_catch_up(lagging_node).await;
     }
 }
 
@@ -270,24 +270,24 @@ async fn vote_in_higher_term_does_not_delay_election() {
         let mut cluster = Cluster::start(8_000 + seed).await;
         cluster.commit(1).await;
         let leader = cluster.leader().await;
-        let [ahead, stale] = others(leader).collect::<Vec<_>>()[..] else {
+        let [up_to_date_node, stale_node] = other_nodes(leader).collect::<Vec<_>>()[..] else {
             panic!("expected three replicas")
         };
-        cluster.isolate(stale);
+        cluster.isolate(stale_node);
         for number in 2..5 {
             cluster.commit(number).await;
-            cluster.group(stale).elect().await.unwrap();
+            cluster.group(stale_node).elect().await.unwrap();
             sleep(Duration::from_millis(100)).await;
         }
-        cluster.wait_for_catch_up(ahead).await;
-        assert!(cluster.term(stale) > cluster.term(leader) + 1);
+        cluster.wait_for_catch_up(up_to_date_node).await;
+        assert!(cluster.term(stale_node) > cluster.term(leader) + 1);
         cluster.crash(leader, 0).await;
         cluster.heal();
         let killed_at = Instant::now();
         cluster.commit(5).await;
         let elapsed = killed_at.elapsed();
         assert!(elapsed < Duration::from_millis(1_500), "{elapsed:?}");
-        assert_eq!(cluster.leader().await, ahead);
+        assert_eq!(cluster.leader().await, up_to_date_node);
     }
 }
 
@@ -312,12 +312,12 @@ async fn sole_voter_leads_immediately_after_restart() {
 async fn learner_never_starts_election() {
     let mut cluster = Cluster::start(9_100).await;
     cluster.commit(1).await;
-    let replaced = others(cluster.leader().await).next().unwrap();
-    cluster.replace(replaced, ReplicaId(17)).await;
-    for other in others(replaced) {
+    let learner = other_nodes(cluster.leader().await).next().unwrap();
+    cluster.replace(learner, ReplicaId(17)).await;
+    for other in other_nodes(learner) {
         cluster.crash(other, usize::MAX).await;
     }
     sleep(SETTLE_TIME).await;
-    assert_eq!(cluster.role(replaced), Role::Learner);
-    assert_eq!(cluster.term(replaced), 0);
+    assert_eq!(cluster.role(learner), Role::Learner);
+    assert_eq!(cluster.term(learner), 0);
 }

@@ -3,10 +3,10 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod cluster;
+mod cluster_fixture;
 mod elections;
 mod instruction_counts;
-mod members;
+mod membership;
+mod openraft_storage_suite;
 mod power_loss;
-mod replicas;
-mod suite;
+mod replication;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 use roost_proto::peer::{raft_request, request};
 use roost_state::storage::{Column, keys};
 
-use super::cluster::Cluster;
+use super::cluster_fixture::Cluster;
 
 /// All replicas lose power after the last batch is accepted. No accepted batch is lost.
 #[tokio::test(start_paused = true)]
@@ -23,9 +23,9 @@ async fn accepted_batches_survive_cluster_wide_power_loss() {
                 accepted.insert(round * 5 + number);
             }
             for number in 1..=3 {
-                // Some replicas lose all unsynced batches, others only some.
-                let keep = usize::try_from((seed + number) % 3).unwrap();
-                cluster.crash(number, keep).await;
+                // Some replicas lose all unsynced batches; others lose only the most recent ones.
+                let surviving_batches = usize::try_from((seed + number) % 3).unwrap();
+                cluster.crash(number, surviving_batches).await;
             }
             for number in 1..=3 {
                 cluster.open(number).await;
@@ -95,8 +95,8 @@ async fn snapshot_install_is_atomic() {
         cluster.open(victim).await;
         tokio::time::sleep(Duration::from_millis(crash_after_ms)).await;
         generations.insert(cluster.group(victim).state().current().generation);
-        let keep = usize::try_from(crash_after_ms / 8 % 5).unwrap();
-        cluster.crash(victim, keep).await;
+        let surviving_batches = usize::try_from(crash_after_ms / 8 % 5).unwrap();
+        cluster.crash(victim, surviving_batches).await;
     }
     assert!(
         generations.len() > 2,
@@ -126,12 +126,12 @@ async fn detects_disk_that_ignores_syncs() {
 }
 
 /// A crash just as an append or a vote is acknowledged loses no log entry or vote: at that point,
-/// the durable log column equals the visible one.
+/// the durable contents of the log column family equal its visible contents.
 #[tokio::test(start_paused = true)]
 async fn votes_and_entries_are_synced_before_response() {
     let mut cluster = Cluster::start(11).await;
-    let checked = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
-    let counts = checked.clone();
+    let check_counts = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
+    let counts = check_counts.clone();
     cluster.set_response_hook(Arc::new(move |number, disk, request| {
         let Some(request::Request::Raft(raft)) = &request.request else {
             return;
@@ -160,6 +160,6 @@ async fn votes_and_entries_are_synced_before_response() {
     let leader = cluster.leader().await;
     cluster.crash(leader, 0).await;
     cluster.commit(11).await;
-    assert!(checked[0].load(Ordering::Relaxed) > 10);
-    assert!(checked[1].load(Ordering::Relaxed) > 0);
+    assert!(check_counts[0].load(Ordering::Relaxed) > 10);
+    assert!(check_counts[1].load(Ordering::Relaxed) > 0);
 }

@@ -12,7 +12,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use openraft::CommittedLeaderId;
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Error, Read, value};
 
@@ -268,8 +268,8 @@ impl Codec for Membership {
             .collect();
         let nodes: BTreeMap<u64, NodeId> = Vec::<(u64, NodeId)>::read(input)?.into_iter().collect();
         // openraft would assign a default node to a voter that has none.
-        let complete = configs.iter().flatten().all(|id| nodes.contains_key(id));
-        complete.then(|| Self::new(configs, nodes))
+        let all_voters_have_nodes = configs.iter().flatten().all(|id| nodes.contains_key(id));
+        all_voters_have_nodes.then(|| Self::new(configs, nodes))
     }
 }
 

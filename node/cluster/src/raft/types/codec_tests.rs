@@ -132,22 +132,22 @@ proptest! {
         let mut bytes = encode_message(&append).to_vec();
         let bit = bit.index(bytes.len() * 8);
         bytes[bit / 8] ^= 1 << (bit % 8);
-        let rejected = matches!(
+        let is_rejected = matches!(
             decode_message::<AppendRequest>("append", bytes.into()),
             Err(Error::Corrupt { .. })
         );
-        prop_assert!(rejected);
+        prop_assert!(is_rejected);
     }
 
     /// Decoding arbitrary bytes returns a value or an error.
     #[test]
     fn decoding_never_panics(bytes in vec(any::<u8>(), 0..200)) {
-        let mut formatted = vec![FORMAT];
-        formatted.extend_from_slice(&bytes);
-        let formatted = Bytes::from(formatted);
-        let _ = decode::<Entry>("entry", formatted.clone());
-        let _ = decode::<AppendRequest>("append", formatted.clone());
-        let _ = decode::<Progress>("progress", formatted);
+        let mut with_format_byte = vec![FORMAT];
+        with_format_byte.extend_from_slice(&bytes);
+        let with_format_byte = Bytes::from(with_format_byte);
+        let _ = decode::<Entry>("entry", with_format_byte.clone());
+        let _ = decode::<AppendRequest>("append", with_format_byte.clone());
+        let _ = decode::<Progress>("progress", with_format_byte);
         let _ = decode_message::<AppendRequest>("append", bytes.into());
     }
 
@@ -155,8 +155,8 @@ proptest! {
     fn rejects_truncated_entry(entry in entries(), end: prop::sample::Index) {
         let bytes = encode(&entry);
         let truncated = bytes.slice(..end.index(bytes.len()));
-        let rejected = matches!(decode::<Entry>("entry", truncated), Err(Error::Corrupt { .. }));
-        prop_assert!(rejected);
+        let is_rejected = matches!(decode::<Entry>("entry", truncated), Err(Error::Corrupt { .. }));
+        prop_assert!(is_rejected);
     }
 }
 

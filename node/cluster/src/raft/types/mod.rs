@@ -1,7 +1,7 @@
 //! openraft's types as this module instantiates them ([`TypeConfig`]), and their encoding
 //! ([`codec`]).
 //!
-//! These types are private to `raft`. Higher layers use [`roost_base::types`] and the types defined
+//! These types are private to `raft`. Higher layers use [`roost_base::ids`] and the types defined
 //! in `group`.
 
 pub(super) mod codec;
@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::RaftTypeConfig;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_proto::storage::Outcome;
 use roost_state::storage::Read;
-use roost_state::storage::keys::Home;
+use roost_state::storage::keys::StatePrefix;
 
 pub use self::runtime::seed;
 pub(super) use self::runtime::{override_next_timeout, random_below, random_id};
@@ -58,22 +58,22 @@ pub(super) struct Progress {
 pub(super) enum SnapshotData {
     /// No data yet.
     Empty,
-    /// The sender's side.
+    /// A snapshot of the local state, on the sender.
     Frozen(FrozenState),
-    /// The receiver's side: complete and verified.
+    /// A complete and verified snapshot, on the receiver.
     Received(ReceivedState),
 }
 
-/// The sender's frozen view of its state.
+/// The sender's point-in-time view of its state.
 pub(super) struct FrozenState {
     pub view: Arc<dyn Read>,
-    pub home: Home,
+    pub prefix: StatePrefix,
     pub progress: Progress,
 }
 
 /// A received state, stored in its own generation and not yet in use.
 pub(super) struct ReceivedState {
-    pub home: Home,
+    pub prefix: StatePrefix,
     pub progress: Progress,
 }
 

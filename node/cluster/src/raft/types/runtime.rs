@@ -43,7 +43,7 @@ impl AsyncRuntime for Runtime {
 
     /// Suppresses openraft's ticker, which is the only caller. The ticker is disabled
     /// (`adapter::config`), but would still wake up seven times per second in each group to check
-    /// that flag. Adding a year keeps it asleep.
+    /// whether it is enabled. Adding a year to the deadline keeps it asleep.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         TokioRuntime::sleep_until(deadline + NEVER)
     }

@@ -99,13 +99,16 @@ pub struct ShardClock {
 }
 
 impl ShardClock {
-    /// Creates a clock. `confirmed` returns whether a majority of nodes confirms a reading of this
-    /// node's wall clock, in milliseconds.
+    /// Creates a clock. `is_confirmed` returns whether a majority of nodes confirms a reading of
+    /// this node's wall clock, in milliseconds.
     #[must_use]
-    pub fn new(wall: WallClock, confirmed: impl Fn(u64) -> bool + Send + Sync + 'static) -> Self {
+    pub fn new(
+        wall: WallClock,
+        is_confirmed: impl Fn(u64) -> bool + Send + Sync + 'static,
+    ) -> Self {
         Self {
             wall,
-            is_confirmed: Box::new(confirmed),
+            is_confirmed: Box::new(is_confirmed),
             last: Mutex::new(None),
             settled: AtomicBool::new(false),
         }
@@ -184,10 +187,10 @@ mod tests {
         }
     }
 
-    fn clock(wall: &Arc<AtomicU64>, confirmed: &Arc<AtomicBool>) -> ShardClock {
-        let (wall, confirmed) = (Arc::clone(wall), Arc::clone(confirmed));
+    fn clock(wall: &Arc<AtomicU64>, is_confirmed: &Arc<AtomicBool>) -> ShardClock {
+        let (wall, is_confirmed) = (Arc::clone(wall), Arc::clone(is_confirmed));
         ShardClock::new(Arc::new(move || wall.load(Ordering::Relaxed)), move |_| {
-            confirmed.load(Ordering::Relaxed)
+            is_confirmed.load(Ordering::Relaxed)
         })
     }
 
@@ -195,8 +198,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn jumps_require_majority_confirmation() {
         let wall = Arc::new(AtomicU64::new(1_000_000));
-        let confirmed = Arc::new(AtomicBool::new(false));
-        let clock = clock(&wall, &confirmed);
+        let is_confirmed = Arc::new(AtomicBool::new(false));
+        let clock = clock(&wall, &is_confirmed);
         clock.begin_term(at(1_000_000));
         assert_eq!(clock.now_ms(), 1_000_000);
 
@@ -224,7 +227,7 @@ mod tests {
         );
 
         wall.store(90_000_000, Ordering::Relaxed);
-        confirmed.store(true, Ordering::Relaxed);
+        is_confirmed.store(true, Ordering::Relaxed);
         assert_eq!(clock.now_ms(), 90_000_000, "a confirmed jump is followed");
     }
 
@@ -244,28 +247,28 @@ mod tests {
             "a majority confirms the jump"
         );
         wall.store(NOW_MS, Ordering::Relaxed);
-        let mut before = clock.now();
-        assert_eq!(before.ahead_ms, HOUR_MS);
-        assert_eq!(before.client_time_ms(7 * 24 * HOUR_MS), NOW_MS);
+        let mut previous = clock.now();
+        assert_eq!(previous.ahead_ms, HOUR_MS);
+        assert_eq!(previous.client_time_ms(7 * 24 * HOUR_MS), NOW_MS);
         // With a one-hour dedup window, messages dated an hour back would be rejected permanently.
-        assert_eq!(before.client_time_ms(HOUR_MS), NOW_MS + HOUR_MS / 2);
+        assert_eq!(previous.client_time_ms(HOUR_MS), NOW_MS + HOUR_MS / 2);
         // The next leader resumes from the time in the state, even after a long gap.
-        let next = self::clock(&wall, &Arc::new(AtomicBool::new(true)));
-        next.begin_term(before);
+        let next_clock = self::clock(&wall, &Arc::new(AtomicBool::new(true)));
+        next_clock.begin_term(previous);
         wall.store(NOW_MS + HOUR_MS, Ordering::Relaxed);
-        assert!(next.now().ahead_ms <= 1, "the clocks were correct");
+        assert!(next_clock.now().ahead_ms <= 1, "the clocks were correct");
         wall.store(NOW_MS, Ordering::Relaxed);
         let mut elapsed_ms = 0;
-        while before.ahead_ms > 0 {
+        while previous.ahead_ms > 0 {
             // Initially, the clock is read more than once per millisecond.
             let step = Duration::from_micros(if elapsed_ms < 100 { 300 } else { 60_000_000 });
             tokio::time::advance(step).await;
             elapsed_ms += u64::try_from(step.as_micros()).unwrap_or(0).div_ceil(1_000);
             wall.store(NOW_MS + elapsed_ms, Ordering::Relaxed);
             let now = clock.now();
-            assert!(now.shard_ms >= before.shard_ms, "{before:?} {now:?}");
+            assert!(now.shard_ms >= previous.shard_ms, "{previous:?} {now:?}");
             assert_eq!(now.shard_ms - now.ahead_ms, NOW_MS + elapsed_ms);
-            before = now;
+            previous = now;
         }
         assert!((2 * HOUR_MS).abs_diff(elapsed_ms) < 120_000, "{elapsed_ms}");
     }
@@ -289,19 +292,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn time_settles_once_it_matches_wall_clock() {
         let wall = Arc::new(AtomicU64::new(90_000_000));
-        let confirmed = Arc::new(AtomicBool::new(false));
-        let clock = clock(&wall, &confirmed);
+        let is_confirmed = Arc::new(AtomicBool::new(false));
+        let clock = clock(&wall, &is_confirmed);
         clock.begin_term(at(0));
         assert!(!clock.is_settled());
-        confirmed.store(true, Ordering::Relaxed);
+        is_confirmed.store(true, Ordering::Relaxed);
         assert!(clock.is_settled());
-        confirmed.store(false, Ordering::Relaxed);
+        is_confirmed.store(false, Ordering::Relaxed);
         assert!(clock.is_settled(), "stays settled for the rest of the term");
         clock.begin_term(at(80_000_000));
         assert!(!clock.is_settled(), "a new term starts unsettled");
         clock.begin_term(at(100_000_000));
         assert!(!clock.is_settled(), "the wall clock may be behind");
-        confirmed.store(true, Ordering::Relaxed);
+        is_confirmed.store(true, Ordering::Relaxed);
         assert!(
             clock.is_settled(),
             "the wall clock is confirmed, so no jump follows"

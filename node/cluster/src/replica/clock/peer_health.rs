@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use roost_base::failure_detector;
 use roost_base::failure_detector::REPORT_AGE_MAX;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use tokio::time::Instant;
 
 use super::{UNCONFIRMED_STEP_MS, millis};
@@ -75,17 +75,17 @@ impl PeerHealth {
         wall_ms: u64,
         tolerance_ms: u64,
     ) -> bool {
-        let agreeing = self
+        let agreeing_peers = self
             .fresh_reports(nodes)
             .filter(|report| report.own_wall_ms.abs_diff(wall_ms) <= UNCONFIRMED_STEP_MS)
             .filter(|report| report.reading.wall_ms.abs_diff(wall_ms) <= tolerance_ms)
             .count();
-        2 * (agreeing + 1) > nodes.len()
+        2 * (agreeing_peers + 1) > nodes.len()
     }
 
     /// Returns the local time `wall_ms` minus the time that most clocks of `nodes` agree on, in
-    /// milliseconds. `None` if no majority of `nodes` has responded recently, or if most of their
-    /// clocks are not within `tolerance_ms` of each other: when two clocks differ, either could be
+    /// milliseconds. `None` unless a majority of `nodes` has responded recently and most of their
+    /// clocks are within `tolerance_ms` of each other: when two clocks differ, either could be
     /// wrong.
     #[must_use]
     pub fn clock_offset_ms(
@@ -105,18 +105,18 @@ impl PeerHealth {
         clocks.sort_unstable();
         let majority = clocks.len() / 2 + 1;
         let spread = |clocks: &&[u64]| clocks[majority - 1] - clocks[0];
-        let closest = clocks.windows(majority).min_by_key(spread)?;
-        let agreed = closest[(majority - 1) / 2];
-        (spread(&closest) <= tolerance_ms)
-            .then(|| wall_ms.cast_signed().wrapping_sub(agreed.cast_signed()))
+        let closest_majority = clocks.windows(majority).min_by_key(spread)?;
+        let agreed_ms = closest_majority[(majority - 1) / 2];
+        (spread(&closest_majority) <= tolerance_ms)
+            .then(|| wall_ms.cast_signed().wrapping_sub(agreed_ms.cast_signed()))
     }
 
     /// Returns the time since a peer's last report or, if there was none, since the first probe.
     /// Zero if the peer was never probed.
     #[must_use]
     pub fn silence(&self, node: NodeId) -> Duration {
-        let reported = self.reports.lock().get(&node).map(|report| report.at);
-        let since = reported.or_else(|| self.first_probed.lock().get(&node).copied());
+        let reported_at = self.reports.lock().get(&node).map(|report| report.at);
+        let since = reported_at.or_else(|| self.first_probed.lock().get(&node).copied());
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
@@ -124,8 +124,9 @@ impl PeerHealth {
     #[must_use]
     pub fn sessions(&self) -> BTreeMap<NodeId, u64> {
         let reports = self.reports.lock();
-        let fresh = reports.iter().filter(|(_, report)| is_fresh(report.at));
-        let counts = fresh.filter_map(|(node, report)| Some((*node, report.reading.sessions?)));
+        let fresh_reports = reports.iter().filter(|(_, report)| is_fresh(report.at));
+        let counts =
+            fresh_reports.filter_map(|(node, report)| Some((*node, report.reading.sessions?)));
         counts.collect()
     }
 
@@ -154,10 +155,10 @@ impl PeerHealth {
     #[must_use]
     pub fn is_disk_slow(&self, sync_latency: Duration) -> bool {
         let reports = self.reports.lock();
-        let fresh = reports.values().filter(|report| is_fresh(report.at));
+        let fresh_reports = reports.values().filter(|report| is_fresh(report.at));
         failure_detector::is_slow(
             sync_latency,
-            fresh.map(|report| report.reading.sync_latency),
+            fresh_reports.map(|report| report.reading.sync_latency),
         )
     }
 
@@ -174,9 +175,9 @@ impl PeerHealth {
     /// since each reading.
     fn fresh_reports(&self, nodes: &BTreeSet<NodeId>) -> impl Iterator<Item = Report> + use<> {
         let reports = self.reports.lock();
-        let existing = nodes.iter().filter_map(|node| reports.get(node));
-        let fresh = existing.filter(|report| is_fresh(report.at));
-        let fresh: Vec<Report> = fresh
+        let node_reports = nodes.iter().filter_map(|node| reports.get(node));
+        let fresh_reports = node_reports.filter(|report| is_fresh(report.at));
+        let fresh_reports: Vec<Report> = fresh_reports
             .map(|report| {
                 let elapsed_ms = millis(report.at.elapsed());
                 let mut report = *report;
@@ -185,7 +186,7 @@ impl PeerHealth {
                 report
             })
             .collect();
-        fresh.into_iter()
+        fresh_reports.into_iter()
     }
 }
 
@@ -204,31 +205,31 @@ mod tests {
         let health = PeerHealth::default();
         let node = NodeId::from_random([1; 16]);
         assert!(!health.can_lead(node), "no report yet");
-        let healthy = HealthReading::default();
+        let healthy_reading = HealthReading::default();
         for (reading, expected) in [
-            (healthy, true),
+            (healthy_reading, true),
             (
                 HealthReading {
                     leaving: true,
-                    ..healthy
+                    ..healthy_reading
                 },
                 false,
             ),
             (
                 HealthReading {
                     disk_low: true,
-                    ..healthy
+                    ..healthy_reading
                 },
                 false,
             ),
             (
                 HealthReading {
                     disk_slow: true,
-                    ..healthy
+                    ..healthy_reading
                 },
                 false,
             ),
-            (healthy, true),
+            (healthy_reading, true),
         ] {
             health.record(node, reading, 0);
             assert_eq!(health.can_lead(node), expected, "{reading:?}");
@@ -242,7 +243,7 @@ mod tests {
                 node,
                 HealthReading {
                     wall_ms: 0,
-                    ..healthy
+                    ..healthy_reading
                 },
                 own_wall_ms,
             );
@@ -255,15 +256,15 @@ mod tests {
     /// Regression: a node that had just joined counted as silent since the observing node started.
     #[tokio::test(start_paused = true)]
     async fn silence_is_measured_from_first_probe() {
-        const LONG: Duration = Duration::from_secs(3_600);
+        const HOUR: Duration = Duration::from_secs(3_600);
         let health = PeerHealth::default();
-        tokio::time::advance(LONG).await;
+        tokio::time::advance(HOUR).await;
         assert_eq!(health.silence(node(1)), Duration::ZERO);
         for _ in 0..2 {
             health.record_probe(node(1));
-            tokio::time::advance(LONG).await;
+            tokio::time::advance(HOUR).await;
         }
-        assert_eq!(health.silence(node(1)), 2 * LONG);
+        assert_eq!(health.silence(node(1)), 2 * HOUR);
         health.record(node(1), HealthReading::default(), 0);
         assert_eq!(health.silence(node(1)), Duration::ZERO);
     }
@@ -289,21 +290,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn readings_before_clock_jump_do_not_confirm_it() {
         const TEN_YEARS_MS: u64 = 315_360_000_000;
-        let (health, all) = (PeerHealth::default(), nodes(0..3));
+        let (health, all_nodes) = (PeerHealth::default(), nodes(0..3));
         let now = 1_000_000_000_000;
         for other in &nodes(1..3) {
             health.record(*other, reading_at(now), now);
         }
-        assert!(health.is_clock_confirmed(&all, now, 30_000));
-        assert!(!health.is_clock_confirmed(&all, now + TEN_YEARS_MS, 30_000));
+        assert!(health.is_clock_confirmed(&all_nodes, now, 30_000));
+        assert!(!health.is_clock_confirmed(&all_nodes, now + TEN_YEARS_MS, 30_000));
         assert_eq!(
-            health.clock_offset_ms(&all, now + TEN_YEARS_MS, 30_000),
+            health.clock_offset_ms(&all_nodes, now + TEN_YEARS_MS, 30_000),
             Some(TEN_YEARS_MS.cast_signed())
         );
-        assert!(!health.is_clock_confirmed(&all, now - TEN_YEARS_MS, 30_000));
+        assert!(!health.is_clock_confirmed(&all_nodes, now - TEN_YEARS_MS, 30_000));
         tokio::time::advance(Duration::from_secs(5)).await;
         assert_eq!(
-            health.clock_offset_ms(&all, now + 5_000, 30_000),
+            health.clock_offset_ms(&all_nodes, now + 5_000, 30_000),
             Some(0),
             "the peers' clocks have advanced"
         );
@@ -315,46 +316,46 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn old_reading_with_same_skew_does_not_confirm_jump() {
         const TEN_MINUTES_MS: u64 = 600_000;
-        let (health, all) = (PeerHealth::default(), nodes(0..3));
+        let (health, all_nodes) = (PeerHealth::default(), nodes(0..3));
         let (node, now) = (node(1), 1_000_000_000_000);
         health.record(node, reading_at(now + TEN_MINUTES_MS), now);
-        assert!(!health.is_clock_confirmed(&all, now + TEN_MINUTES_MS, 30_000));
+        assert!(!health.is_clock_confirmed(&all_nodes, now + TEN_MINUTES_MS, 30_000));
         health.record(node, reading_at(now + TEN_MINUTES_MS), now + TEN_MINUTES_MS);
         assert!(
-            health.is_clock_confirmed(&all, now + TEN_MINUTES_MS, 30_000),
+            health.is_clock_confirmed(&all_nodes, now + TEN_MINUTES_MS, 30_000),
             "a reading from after the jump confirms it"
         );
     }
 
     #[tokio::test(start_paused = true)]
     async fn majority_includes_local_node() {
-        let (health, all) = (PeerHealth::default(), nodes(0..3));
+        let (health, all_nodes) = (PeerHealth::default(), nodes(0..3));
         let now = 1_000_000;
         assert!(health.is_clock_confirmed(&nodes(0..1), now, 30_000));
-        assert!(!health.is_clock_confirmed(&all, now, 30_000));
+        assert!(!health.is_clock_confirmed(&all_nodes, now, 30_000));
         health.record(node(1), reading_at(now + 40_000), now);
         health.record(node(2), reading_at(now + 41_000), now);
         assert!(
-            !health.is_clock_confirmed(&all, now, 30_000),
+            !health.is_clock_confirmed(&all_nodes, now, 30_000),
             "both peers disagree"
         );
         assert_eq!(
-            health.clock_offset_ms(&all, now, 30_000),
+            health.clock_offset_ms(&all_nodes, now, 30_000),
             Some(-40_000),
             "the local clock is behind"
         );
         health.record(node(2), reading_at(now - 20), now);
-        assert!(health.is_clock_confirmed(&all, now, 30_000));
+        assert!(health.is_clock_confirmed(&all_nodes, now, 30_000));
         tokio::time::advance(REPORT_AGE_MAX).await;
         assert!(
-            !health.is_clock_confirmed(&all, now + 10_000, 30_000),
+            !health.is_clock_confirmed(&all_nodes, now + 10_000, 30_000),
             "stale readings do not count"
         );
     }
 
     /// Regression: with half of a cluster down, shards that still had a majority rejected messages
-    /// and logins, because the dead nodes counted toward clock confirmation. Of five nodes, only
-    /// the shard's three decide, both for and against a clock.
+    /// and logins, because the dead nodes counted toward clock confirmation. In a five-node
+    /// cluster, only the shard's three nodes can confirm or reject a clock.
     #[tokio::test(start_paused = true)]
     async fn only_shard_nodes_confirm_time() {
         let (health, now) = (PeerHealth::default(), 1_000_000);
@@ -373,12 +374,12 @@ mod tests {
         assert!(health.is_clock_confirmed(&nodes(0..5), now, 30_000));
     }
 
-    /// Regression: with one of three nodes down, the node with the correct clock transferred its
-    /// leaderships to the node that was ten years ahead, because the later of two clocks counted as
-    /// the median.
+    /// Regression: with one of three nodes down, the node with the correct clock transferred
+    /// leadership of its shards to the node that was ten years ahead, because the later of two
+    /// clocks counted as the median.
     #[tokio::test(start_paused = true)]
     async fn offset_is_unknown_when_two_clocks_disagree() {
-        let (health, all) = (PeerHealth::default(), nodes(0..3));
+        let (health, all_nodes) = (PeerHealth::default(), nodes(0..3));
         let now: u64 = 1_000_000;
         for ahead_ms in [-40_000, 40_000] {
             health.record(
@@ -386,9 +387,12 @@ mod tests {
                 reading_at(now.saturating_add_signed(ahead_ms)),
                 now,
             );
-            assert_eq!(health.clock_offset_ms(&all, now, 30_000), None);
+            assert_eq!(health.clock_offset_ms(&all_nodes, now, 30_000), None);
         }
         health.record(node(2), reading_at(now + 40_010), now);
-        assert_eq!(health.clock_offset_ms(&all, now, 30_000), Some(-40_000));
+        assert_eq!(
+            health.clock_offset_ms(&all_nodes, now, 30_000),
+            Some(-40_000)
+        );
     }
 }

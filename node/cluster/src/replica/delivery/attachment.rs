@@ -1,8 +1,8 @@
 //! A single attachment or watch: its queue and receipt positions, its credits, and the pushes sent
 //! to it.
 
+use roost_base::ids::{DeviceId, NodeId, UserId};
 use roost_base::metrics;
-use roost_base::types::{DeviceId, NodeId, UserId};
 use roost_proto::peer::{AttachRequest, Ended, EphemeralRequest, Grant, Push, push};
 use roost_proto::storage::Entry;
 use roost_proto::v1::{self, Code, Epoch};
@@ -14,11 +14,11 @@ use crate::peer::{LinkId, LinkPushes};
 use crate::replica::clock::ShardClock;
 
 /// Maximum number of entries per push.
-const PAGE_ENTRIES: usize = 128;
+const ENTRIES_PER_PAGE: usize = 128;
 /// Maximum bytes of bodies or receipts per push, unless a single entry or receipt is larger.
-const PAGE_BYTES: u64 = 256 * 1024;
+const BYTES_PER_PAGE: u64 = 256 * 1024;
 /// Maximum number of receipts per push.
-const PAGE_RECEIPTS: usize = 256;
+const RECEIPTS_PER_PAGE: usize = 256;
 
 /// A session's attachment on the leader.
 pub(super) struct Attachment {
@@ -33,21 +33,21 @@ pub(super) struct Attachment {
     receipts_after: Option<u64>,
     /// Credits for receipts, ephemeral events, and pushes that only list expired entries. These do
     /// not count against the entry window.
-    credit_notices: i64,
+    notice_credits: i64,
 }
 
 struct QueueState {
     incarnation: u64,
     next_seq: u64,
-    /// Copies of the device's own messages, immediately before `next_seq`. They are reported with
-    /// the next push, but do not trigger one, because the client would then have to acknowledge
-    /// every message it sends.
-    own: Vec<v1::Range>,
-    /// Whether the session has yet to reach the end of the queue. When it does, `own` is reported
-    /// immediately, so that the client knows it has caught up.
+    /// Seq ranges of the copies of the device's own messages, immediately before `next_seq`. They
+    /// are reported with the next push, but do not trigger a push, because the client would then
+    /// have to acknowledge every message it sends.
+    own_ranges: Vec<v1::Range>,
+    /// Whether the session has yet to reach the end of the queue. When it does, `own_ranges` is
+    /// reported immediately, so that the client knows it has caught up.
     is_catching_up: bool,
-    credit_entries: i64,
-    credit_bytes: i64,
+    entry_credits: i64,
+    byte_credits: i64,
 }
 
 /// Orders a device's attachments by age: first by client start, then by session start. The order in
@@ -83,10 +83,10 @@ impl Attachment {
         let queue = request.cursor.map(|cursor| QueueState {
             incarnation: cursor.incarnation,
             next_seq: cursor.seq + 1,
-            own: Vec::new(),
+            own_ranges: Vec::new(),
             is_catching_up: true,
-            credit_entries: i64::from(request.window_entries),
-            credit_bytes: i64::try_from(request.window_bytes).unwrap_or(i64::MAX),
+            entry_credits: i64::from(request.window_entries),
+            byte_credits: i64::try_from(request.window_bytes).unwrap_or(i64::MAX),
         });
         Self {
             link: target.link,
@@ -96,7 +96,7 @@ impl Attachment {
             pushes: target.pushes,
             queue,
             receipts_after: request.receipts.then_some(receipts_after),
-            credit_notices: i64::from(request.window_notices),
+            notice_credits: i64::from(request.window_notices),
         }
     }
 
@@ -122,10 +122,10 @@ impl Attachment {
     }
 
     pub(super) fn grant(&mut self, grant: &Grant) {
-        self.credit_notices += i64::from(grant.notices);
+        self.notice_credits += i64::from(grant.notices);
         if let Some(queue) = &mut self.queue {
-            queue.credit_entries += i64::from(grant.entries);
-            queue.credit_bytes += i64::try_from(grant.bytes).unwrap_or(i64::MAX);
+            queue.entry_credits += i64::from(grant.entries);
+            queue.byte_credits += i64::try_from(grant.bytes).unwrap_or(i64::MAX);
         }
     }
 
@@ -145,33 +145,33 @@ impl Attachment {
         let Some(queue) = &mut self.queue else {
             return Ok(false);
         };
-        if queue.credit_entries <= 0 || queue.credit_bytes <= 0 {
+        if queue.entry_credits <= 0 || queue.byte_credits <= 0 {
             return Ok(false);
         }
         let max_entries =
-            PAGE_ENTRIES.min(usize::try_from(queue.credit_entries).unwrap_or(PAGE_ENTRIES));
-        let max_bytes = PAGE_BYTES.min(queue.credit_bytes.unsigned_abs());
+            ENTRIES_PER_PAGE.min(usize::try_from(queue.entry_credits).unwrap_or(ENTRIES_PER_PAGE));
+        let max_bytes = BYTES_PER_PAGE.min(queue.byte_credits.unsigned_abs());
         let mut page = reader.entries(user.as_str(), queue.next_seq, max_entries, max_bytes)?;
-        let mut own = queue.own.clone();
+        let mut own = queue.own_ranges.clone();
         page.remove_own_copies(self.device, &mut own);
         let should_report_own = queue.is_catching_up && !page.is_full && !own.is_empty();
         if page.entries.is_empty() && page.skipped.is_empty() && !should_report_own {
-            (queue.next_seq, queue.own) = (page.next_seq, own);
+            (queue.next_seq, queue.own_ranges) = (page.next_seq, own);
             queue.is_catching_up &= page.is_full;
             return Ok(page.is_full);
         }
         if page.entries.is_empty() {
-            if self.credit_notices <= 0 {
+            if self.notice_credits <= 0 {
                 return Ok(false);
             }
-            self.credit_notices -= 1;
+            self.notice_credits -= 1;
         }
         let entries = prepare_entries(page.entries, clock.now_ms());
         let bytes: usize = entries.iter().map(body_bytes).sum();
-        (queue.next_seq, queue.own) = (page.next_seq, Vec::new());
+        (queue.next_seq, queue.own_ranges) = (page.next_seq, Vec::new());
         queue.is_catching_up &= page.is_full;
-        queue.credit_entries -= entries.len() as i64;
-        queue.credit_bytes -= bytes as i64;
+        queue.entry_credits -= entries.len() as i64;
+        queue.byte_credits -= bytes as i64;
         let mut skipped = [&own[..], &page.skipped].concat();
         skipped.sort_unstable_by_key(|range| range.first);
         let entries = v1::Entries {
@@ -193,27 +193,27 @@ impl Attachment {
         let Some(after) = self.receipts_after else {
             return Ok(false);
         };
-        let max = PAGE_RECEIPTS.min(usize::try_from(self.credit_notices).unwrap_or(0));
+        let max = RECEIPTS_PER_PAGE.min(usize::try_from(self.notice_credits).unwrap_or(0));
         if max == 0 {
             return Ok(false);
         }
-        let page = reader.receipts(user.as_str(), after, max, PAGE_BYTES)?;
+        let page = reader.receipts(user.as_str(), after, max, BYTES_PER_PAGE)?;
         let last = page.receipts.last().map(|receipt| receipt.revision);
         let revision_reached = last.unwrap_or(page.missed_up_to);
         if revision_reached <= after {
             return Ok(false);
         }
         self.receipts_after = Some(revision_reached);
-        self.credit_notices -= notice_cost(&page);
+        self.notice_credits -= notice_cost(&page);
         self.push(push::Push::Receipts(page));
         Ok(true)
     }
 
     /// Pushes an ephemeral event if the session has a credit for it.
     pub(super) fn push_ephemeral(&mut self, event: &EphemeralRequest) -> bool {
-        let has_credit = !self.is_watch() && self.credit_notices > 0;
+        let has_credit = !self.is_watch() && self.notice_credits > 0;
         if has_credit {
-            self.credit_notices -= 1;
+            self.notice_credits -= 1;
             self.push(push::Push::Ephemeral(Box::new(event.clone())));
         }
         has_credit

@@ -2,22 +2,22 @@
 //! their credits allow.
 //!
 //! Everything is read from the applied state, and never beyond the credits that a session has
-//! granted. A slow session therefore uses no memory, only rows that are stored anyway. The
-//! attachment table ([`attachments`]) is soft state: a new leader starts with none, and each
-//! session reattaches at its current position.
+//! granted. A slow session therefore needs no buffer in memory: its backlog stays in rows that are
+//! stored anyway. The attachment table ([`attachment_table`]) is soft state: a new leader starts with an
+//! empty table, and each session reattaches at its current position.
 
 mod attachment;
-mod attachments;
+mod attachment_table;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub use attachment::body_bytes;
 use attachment::{Attachment, rejection};
-use attachments::Attachments;
+use attachment_table::Attachments;
 use parking_lot::Mutex;
+use roost_base::ids::{DeviceId, NodeId, ReplicaId, ShardId, UserId};
 use roost_base::metrics;
-use roost_base::types::{DeviceId, NodeId, ReplicaId, ShardId, UserId};
 use roost_proto::peer::{AttachRequest, EphemeralRequest, Grant};
 use roost_proto::v1::{self, Code, Epoch};
 use roost_state::storage;
@@ -126,8 +126,8 @@ impl Delivery {
 
     /// Adds credits to a session's window.
     pub fn grant(&self, link: LinkId, grant: &Grant) {
-        let granted = self.table.lock().grant(link, grant);
-        if granted {
+        let is_granted = self.table.lock().grant(link, grant);
+        if is_granted {
             self.work_available.notify_one();
         }
     }
@@ -149,12 +149,12 @@ impl Delivery {
     /// Schedules delivery for users whose queues or receipts have changed.
     pub fn wake<'u>(&self, users: impl Iterator<Item = &'u UserId>) {
         let mut table = self.table.lock();
-        let mut woken = false;
+        let mut any_woken = false;
         for user in users {
-            woken |= table.wake(user);
+            any_woken |= table.wake(user);
         }
         drop(table);
-        if woken {
+        if any_woken {
             self.work_available.notify_one();
         }
     }
@@ -181,8 +181,8 @@ impl Delivery {
     /// Whether a device has a session that receives its queue.
     pub fn is_attached(&self, user: &UserId, device: DeviceId) -> bool {
         let mut table = self.table.lock();
-        let mut attachment = table.for_user(user);
-        attachment.any(|attachment| attachment.device == device && !attachment.is_watch())
+        let mut attachments = table.for_user(user);
+        attachments.any(|attachments| attachments.device == device && !attachments.is_watch())
     }
 
     /// Returns the devices whose sessions have ended since the last call. Some may have reattached.
@@ -190,8 +190,9 @@ impl Delivery {
         self.table.lock().take_detached()
     }
 
-    /// Pushes an ephemeral event to the sessions that receive the user's queue, or only to that of
-    /// `device`. Slow sessions are skipped. Returns the number of sessions reached.
+    /// Pushes an ephemeral event to the sessions that receive the user's queue, or only to the
+    /// session of `device` if one is given. Slow sessions are skipped. Returns the number of
+    /// sessions reached.
     pub fn push_ephemeral(
         &self,
         user: &UserId,

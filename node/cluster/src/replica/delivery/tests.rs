@@ -47,7 +47,7 @@ impl TestSession {
     /// Returns the seqs in the next push.
     async fn seqs(&mut self) -> Vec<u64> {
         match self.next().await {
-            push::Push::Entries(entries) => entries.entries.iter().map(|e| e.seq).collect(),
+            push::Push::Entries(entries) => entries.entries.iter().map(|entry| entry.seq).collect(),
             other => panic!("expected entries, got {other:?}"),
         }
     }
@@ -55,7 +55,11 @@ impl TestSession {
     /// Returns the receipt revisions in the next push.
     async fn revisions(&mut self) -> Vec<u64> {
         match self.next().await {
-            push::Push::Receipts(page) => page.receipts.iter().map(|r| r.revision).collect(),
+            push::Push::Receipts(page) => page
+                .receipts
+                .iter()
+                .map(|receipt| receipt.revision)
+                .collect(),
             other => panic!("expected receipts, got {other:?}"),
         }
     }
@@ -104,11 +108,8 @@ fn attach_at(
         link: LinkId(link),
         pushes,
     };
-    let attached = delivery.attach(user(name), &request, receipts_after, target);
-    (
-        attached.map_err(|error| error.code()),
-        TestSession(receiver),
-    )
+    let result = delivery.attach(user(name), &request, receipts_after, target);
+    (result.map_err(|error| error.code()), TestSession(receiver))
 }
 
 /// Returns a request for a queue from its beginning, with the given window.
@@ -132,7 +133,7 @@ fn session(epoch: Epoch) -> AttachRequest {
     }
 }
 
-fn delivered(peer: &str, up_to_seq: u64) -> Receipt {
+fn delivered_receipt(peer: &str, up_to_seq: u64) -> Receipt {
     Receipt {
         peer: peer.to_owned(),
         status: Status::Delivered.into(),
@@ -145,8 +146,8 @@ fn delivered(peer: &str, up_to_seq: u64) -> Receipt {
 #[tokio::test(start_paused = true)]
 async fn pushes_stop_at_window_and_resume_on_grant() {
     let (_group, delivery) = delivery().await;
-    let (attached, mut receiver) = attach(&delivery, "bob", 7, queue(2, 1_000));
-    attached.unwrap();
+    let (result, mut receiver) = attach(&delivery, "bob", 7, queue(2, 1_000));
+    result.unwrap();
     assert_eq!(receiver.seqs().await, [1, 2]);
     assert!(receiver.is_silent().await);
     let grant = |entries, bytes| Grant {
@@ -185,8 +186,8 @@ async fn new_entries_are_pushed_to_attached_sessions() {
     );
 }
 
-/// Returns commands that add a second device for Alice, and copies for it of two messages sent by
-/// her first device.
+/// Returns commands that add a second device for Alice and queue, for that device, copies of two
+/// messages sent by her first device.
 fn copies() -> [command::Command; 2] {
     let laptop = command::Command::AddDevice(AddDevice {
         user: "alice".to_owned(),
@@ -259,10 +260,10 @@ async fn own_messages_at_end_of_backlog_are_reported_immediately() {
 async fn newest_session_wins_regardless_of_attach_order() {
     let (_group, delivery) = delivery().await;
     let [old, new] = [(); 2].map(|()| delivery.next_epoch(1, ReplicaId(1)));
-    let (attached, mut receiver) = attach(&delivery, "bob", 1, session(new));
-    assert_eq!(attached, Ok(()));
-    let (late, _) = attach(&delivery, "bob", 2, session(old));
-    assert_eq!(late, Err(Code::Displaced));
+    let (result, mut receiver) = attach(&delivery, "bob", 1, session(new));
+    assert_eq!(result, Ok(()));
+    let (late_result, _) = attach(&delivery, "bob", 2, session(old));
+    assert_eq!(late_result, Err(Code::Displaced));
     assert!(
         receiver.is_silent().await,
         "the newer session stays attached"
@@ -270,13 +271,13 @@ async fn newest_session_wins_regardless_of_attach_order() {
 
     // When the same session reattaches over another link, its old attachment closes without an
     // error.
-    let (reattached, mut reattached_receiver) = attach(&delivery, "bob", 3, session(new));
-    assert_eq!(reattached, Ok(()));
+    let (reattach_result, mut reattached_receiver) = attach(&delivery, "bob", 3, session(new));
+    assert_eq!(reattach_result, Ok(()));
     assert_eq!(receiver.close_reason().await, None);
 
     let newest = delivery.next_epoch(2, ReplicaId(1));
-    let (newer, _receiver) = attach(&delivery, "bob", 4, session(newest));
-    assert_eq!(newer, Ok(()));
+    let (newest_result, _receiver) = attach(&delivery, "bob", 4, session(newest));
+    assert_eq!(newest_result, Ok(()));
     assert_eq!(
         reattached_receiver.close_reason().await,
         Some(Code::Displaced)
@@ -296,23 +297,23 @@ async fn most_recently_started_client_wins() {
     let (_, mut first_receiver) = attach(&delivery, "bob", 1, request_for(first, first));
     let (_, mut second_receiver) = attach(&delivery, "bob", 2, request_for(second, second));
     assert_eq!(first_receiver.close_reason().await, Some(Code::Displaced));
-    let (rejected, _) = attach(&delivery, "bob", 3, request_for(first, reconnect));
-    assert_eq!(rejected, Err(Code::Displaced));
+    let (result, _) = attach(&delivery, "bob", 3, request_for(first, reconnect));
+    assert_eq!(result, Err(Code::Displaced));
     assert!(second_receiver.is_silent().await);
     // The first client can attach once the second has detached.
     delivery.detach(LinkId(2), 1);
-    let (alone, _receiver) = attach(&delivery, "bob", 3, request_for(first, reconnect));
-    assert_eq!(alone, Ok(()));
+    let (retry_result, _receiver) = attach(&delivery, "bob", 3, request_for(first, reconnect));
+    assert_eq!(retry_result, Ok(()));
 }
 
 /// openraft lets a restarted leader resume its term, so it must not reuse the epochs that it
 /// allocated before.
 #[tokio::test(start_paused = true)]
 async fn epochs_increase_across_leader_restart_in_same_term() {
-    let (group, before) = delivery().await;
-    let mut old = (0..100).map(|_| before.next_epoch(1, ReplicaId(1)));
-    let last = old.nth(99).unwrap();
-    let after = Delivery::start(
+    let (group, before_restart) = delivery().await;
+    let mut old_epochs = (0..100).map(|_| before_restart.next_epoch(1, ReplicaId(1)));
+    let last = old_epochs.nth(99).unwrap();
+    let after_restart = Delivery::start(
         SHARD,
         group,
         Arc::new(ShardClock::new(Arc::new(|| NOON_MS + 1), |_| true)),
@@ -320,7 +321,7 @@ async fn epochs_increase_across_leader_restart_in_same_term() {
         Arc::default(),
         CancellationToken::new(),
     );
-    let next = after.next_epoch(1, ReplicaId(1));
+    let next = after_restart.next_epoch(1, ReplicaId(1));
     assert!((next.term, next.counter) > (last.term, last.counter));
 }
 
@@ -330,7 +331,10 @@ async fn add_receipts_for_alice(group: &RaftGroup, peers: std::ops::RangeInclusi
         number,
         item: Some(OutboxItem {
             to: "alice".to_owned(),
-            content: Some(Content::Receipt(delivered(&format!("peer{number}"), 3))),
+            content: Some(Content::Receipt(delivered_receipt(
+                &format!("peer{number}"),
+                3,
+            ))),
         }),
     });
     let inbound = command::Command::Inbound(Inbound {
@@ -467,8 +471,8 @@ async fn attachments_close_with_their_device_link_or_leader() {
     let (_, mut bob) = attach(&delivery, "bob", 1, watch());
     let (_, mut alice) = attach(&delivery, "alice", 2, watch());
     let (_, mut last) = attach(&delivery, "carol", 3, watch());
-    let (rejected, _) = attach(&delivery, "dave", 4, watch());
-    assert_eq!(rejected, Err(Code::Overloaded), "the limit is three");
+    let (result, _) = attach(&delivery, "dave", 4, watch());
+    assert_eq!(result, Err(Code::Overloaded), "the limit is three");
 
     delivery.disconnect_device(&user("bob"), DeviceId(1), Code::RegisteredElsewhere);
     assert_eq!(bob.close_reason().await, Some(Code::RegisteredElsewhere));
@@ -483,14 +487,14 @@ async fn attachments_close_with_their_device_link_or_leader() {
     assert_eq!(delivery.table.lock().counts(), (0, 0));
 }
 
-/// A device may have any number of watches. Regression: they could occupy the slots of all other
-/// users.
+/// A device may have any number of watches. Regression: one user's watches could occupy every slot,
+/// leaving none for other users.
 #[tokio::test(start_paused = true)]
 async fn watches_of_one_user_leave_capacity_for_others() {
     let (_group, delivery) = delivery_with_limit(8).await;
     let watches = (1..=8).map(|link| attach(&delivery, "alice", link, AttachRequest::default()).0);
-    let accepted = watches.filter(Result::is_ok).count();
-    assert_eq!(accepted, 4);
+    let accepted_count = watches.filter(Result::is_ok).count();
+    assert_eq!(accepted_count, 4);
     let (bob, _receiver) = attach(&delivery, "bob", 9, AttachRequest::default());
     assert_eq!(bob, Ok(()));
     let (own_queue, _receiver) = attach(&delivery, "alice", 10, queue(1, 1));
@@ -518,6 +522,6 @@ async fn stopped_replica_rejects_attachments() {
         None,
         "the session is prompted to reattach"
     );
-    let (late, _receiver) = attach(&delivery, "bob", 2, request);
-    assert_eq!(late, Err(Code::Unavailable));
+    let (late_result, _receiver) = attach(&delivery, "bob", 2, request);
+    assert_eq!(late_result, Err(Code::Unavailable));
 }

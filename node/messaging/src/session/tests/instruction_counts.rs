@@ -33,8 +33,8 @@ fn handle_sends() {
         );
     };
     let mut frames = runtime.block_on(async {
-        let script = MockPeers::new(|_, request| respond(request)).with_attachments();
-        let sessions = Sessions::new(router(&Arc::new(script)));
+        let peers = MockPeers::new(|_, request| respond(request)).with_attachments();
+        let sessions = Sessions::new(router(&Arc::new(peers)));
         let mut frames = sessions.spawn(ReceiverStream::new(incoming), Connection::default());
         let hello = Hello {
             user: "alice".to_owned(),
@@ -49,9 +49,13 @@ fn handle_sends() {
     (0..MESSAGES).for_each(|number| send_frame(In::Send(send(number))));
     let responses =
         count_instructions(|| runtime.block_on(frames.by_ref().take(MESSAGES).collect::<Vec<_>>()));
-    let accepted =
+    let is_accepted =
         |response: &Option<Out>| matches!(response, Some(Out::Send(a)) if a.error.is_none());
-    assert!(responses.iter().all(|response| accepted(&response.frame)));
+    assert!(
+        responses
+            .iter()
+            .all(|response| is_accepted(&response.frame))
+    );
 }
 
 pub(super) fn send(number: usize) -> Send {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
 use roost_base::config::Config;
-use roost_base::types::{ReplicaId, UserId};
+use roost_base::ids::{ReplicaId, UserId};
 use roost_cluster::replica::clock::HealthReading;
 use roost_cluster::testing::{MockPeers, SHARD, node, replicas, router};
 use roost_proto::peer::{Authenticated, Response, ShardResponse, response, shard_response};
@@ -53,8 +53,8 @@ async fn undecodable_frame_gets_goodbye() {
             ..Hello::default()
         })),
     };
-    let script = Arc::new(MockPeers::new(|_, _| Some(authenticated())));
-    let sessions = Sessions::new(router(&script));
+    let peers = Arc::new(MockPeers::new(|_, _| Some(authenticated_response())));
+    let sessions = Sessions::new(router(&peers));
     let undecodable = || Err(FrameReadError::Frame(error.clone()));
     for frames in [vec![undecodable()], vec![Ok(hello), undecodable()]] {
         let incoming = futures::stream::iter(frames).chain(futures::stream::pending());
@@ -93,9 +93,9 @@ async fn rate_limited_messages_get_retry_delay() {
         .map(|frame| Ok::<_, FrameReadError>(ClientFrame { frame: Some(frame) }));
     let incoming = futures::stream::iter(frames).chain(futures::stream::pending());
 
-    let script =
+    let peers =
         MockPeers::new(|_, request| instruction_counts::respond(request)).with_attachments();
-    let sessions = Sessions::new(router(&Arc::new(script)));
+    let sessions = Sessions::new(router(&Arc::new(peers)));
     let responses = sessions.spawn(incoming, Connection::default());
     let responses: Vec<_> = responses.take(1 + TOTAL + 1).collect().await;
     let errors = responses.iter().filter_map(|frame| match &frame.frame {
@@ -108,7 +108,7 @@ async fn rate_limited_messages_get_retry_delay() {
     assert!(rejected.into_iter().flatten().all(has_retry_delay));
 }
 
-fn authenticated() -> Response {
+fn authenticated_response() -> Response {
     Response {
         response: Some(response::Response::Shard(ShardResponse {
             response: Some(shard_response::Response::Authenticated(
@@ -123,8 +123,8 @@ fn authenticated() -> Response {
 /// here hosts one of three replicas, and the other two never respond.
 #[tokio::test(start_paused = true)]
 async fn partitioned_node_redirects_all_clients() {
-    let script = Arc::new(MockPeers::new(|_, _| None));
-    let replicas = replicas(&script);
+    let peers = Arc::new(MockPeers::new(|_, _| None));
+    let replicas = replicas(&peers);
     let local = LocalReplica {
         shard: SHARD.0,
         replica: 1,
@@ -139,20 +139,20 @@ async fn partitioned_node_redirects_all_clients() {
         let idle_client = futures::stream::pending::<Result<ClientFrame, FrameReadError>>();
         sessions.spawn(idle_client, Connection::default())
     };
-    let mut before = connect();
+    let mut existing_session = connect();
     tokio::time::sleep(Duration::from_millis(850)).await;
     for _ in 0..10 {
         replicas.check_node();
     }
     assert!(
-        futures::poll!(before.next()).is_pending(),
+        futures::poll!(existing_session.next()).is_pending(),
         "the node may just be waiting for an election"
     );
     tokio::time::sleep(Duration::from_millis(150)).await;
     for _ in 0..10 {
         replicas.check_node();
     }
-    for mut frames in [before, connect()] {
+    for mut frames in [existing_session, connect()] {
         match frames.next().await.unwrap().frame {
             Some(Out::Goodbye(goodbye)) => {
                 let error = goodbye.error.unwrap();
@@ -164,7 +164,7 @@ async fn partitioned_node_redirects_all_clients() {
 }
 
 /// Regression: all nodes had the same default name, and a stopping node omitted every server with
-/// its own name from the goodbye. Its clients stayed with it until they timed out.
+/// its own name from the goodbye. Its clients kept using the stopping node until they timed out.
 #[tokio::test]
 async fn stopping_node_lists_other_nodes_with_same_name() {
     let sessions = Sessions::new(router(&Arc::new(MockPeers::new(|_, _| None))));
@@ -179,13 +179,13 @@ async fn stopping_node_lists_other_nodes_with_same_name() {
 }
 
 /// Regression: after a rolling update the last node had no sessions and another had twice its
-/// share, until clients reconnected on their own. Here this node has 200 clients and two others
-/// have few, the second one the fewest.
+/// share, until clients reconnected on their own. In this test the local node has 200 clients, and
+/// the two other nodes have 20 and 10.
 #[tokio::test(start_paused = true)]
 async fn busiest_node_redirects_some_clients() {
-    let script =
+    let peers =
         MockPeers::new(|_, request| instruction_counts::respond(request)).with_attachments();
-    let router = router(&Arc::new(script));
+    let router = router(&Arc::new(peers));
     let sessions = Sessions::new(Arc::clone(&router));
     tokio::spawn(Arc::clone(&sessions).run_rebalancer());
     let connect = |number: u64| {
@@ -205,8 +205,8 @@ async fn busiest_node_redirects_some_clients() {
             _ => None,
         })
     });
-    let mut redirected = 0;
-    while redirected < 60 {
+    let mut redirect_count = 0;
+    while redirect_count < 60 {
         for (other, count) in [(2, 20), (3, 10)] {
             let reading = HealthReading {
                 sessions: Some(count),
@@ -217,7 +217,7 @@ async fn busiest_node_redirects_some_clients() {
         let poll_timeout = Duration::from_millis(100);
         if let Ok(goodbye) = tokio::time::timeout(poll_timeout, goodbyes.next()).await {
             assert_eq!(goodbye.unwrap().servers, ["host-3:7400", "host-2:7400"]);
-            redirected += 1;
+            redirect_count += 1;
         }
     }
 }

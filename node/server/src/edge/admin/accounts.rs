@@ -1,7 +1,7 @@
 //! Lists all accounts, and exports a single account.
 
 use roost_base::audit_log;
-use roost_base::types::{ShardId, UserId};
+use roost_base::ids::{ShardId, UserId};
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::admin::{Account, Device, ExportedRow};
 use roost_proto::peer::{ExportUser, ListUsers, UserSummary, shard_request, shard_response};

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::{Stream, StreamExt as _};
 use roost_base::audit_log::{Action, AuditRecord, Outcome, Position};
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_base::{audit_log, auth};
 use roost_cluster::context::NodeContext;
 use roost_cluster::listener::Connection;
@@ -32,7 +32,8 @@ impl AdminService {
             Ok(request.into_inner())
         } else {
             if let Some(calls) = self.rejections.record() {
-                // The call fails either way, and the error appears in the node's log.
+                // Ignore a failed write: the call is rejected either way, and the write error
+                // appears in the node's log.
                 drop(self.audit(Action::Rejected, None, &calls.to_string()).await);
             }
             Err(invalid_token_error())
@@ -46,12 +47,12 @@ impl AdminService {
         user: Option<&UserId>,
         name: &str,
     ) -> Result<(), Status> {
-        let written = self.write_line(command, user, name, None).await;
-        written.map_err(|reason| audit_log_error("was not executed", &reason))
+        let result = self.write_line(command, user, name, None).await;
+        result.map_err(|reason| audit_log_error("was not executed", &reason))
     }
 
-    /// Executes an account change between two audit log lines: the request and its outcome. The
-    /// change succeeds only if both are written.
+    /// Executes an account change, writing one audit log line before it (the request) and one after
+    /// it (the outcome). Reports success only if both lines are written.
     pub(super) async fn with_audit<T>(
         &self,
         command: Action,
@@ -66,11 +67,12 @@ impl AdminService {
             Err(status) if is_final(status) => Outcome::Rejected,
             Err(_) => return result,
         };
-        let written = self
+        let write_result = self
             .write_line(command, Some(user), name, Some(outcome))
             .await;
         let value = result?;
-        written.map_err(|reason| audit_log_error("was executed, but must be repeated", &reason))?;
+        write_result
+            .map_err(|reason| audit_log_error("was executed, but must be repeated", &reason))?;
         Ok(value)
     }
 
@@ -113,12 +115,12 @@ impl AdminService {
             replayed_at: None,
         };
         let (log, writers) = (Arc::clone(&self.log), Arc::clone(&self.log_writers));
-        let written = async {
+        let write = async {
             let permit = writers.acquire_owned().await?;
             let append = move || (log.append(&line), permit).0;
             anyhow::Ok(tokio::task::spawn_blocking(append).await??)
         };
-        let reason = match tokio::time::timeout(AUDIT_LOG_TIMEOUT, written).await {
+        let reason = match tokio::time::timeout(AUDIT_LOG_TIMEOUT, write).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "the disk is not responding".to_owned(),
@@ -154,14 +156,14 @@ impl StreamPermit {
         stream: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> Response<ResponseStream<T>> {
         let is_authorized = move || self.context.placement().admin_token_hash == self.hash;
-        let checked = stream.map(move |item| {
+        let guarded_stream = stream.map(move |item| {
             if is_authorized() {
                 item
             } else {
                 Err(invalid_token_error())
             }
         });
-        Response::new(checked.boxed())
+        Response::new(guarded_stream.boxed())
     }
 }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use futures::stream::{self, BoxStream};
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_cluster::blobs::BLOCK_BYTES;
 use roost_cluster::peer::Lane;
 use roost_cluster::router::{Router, client_errors};
@@ -37,15 +37,23 @@ type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 /// Takes a backup snapshot of all user shards.
 pub(super) async fn take_snapshot(router: &Router) -> Result<BackupSnapshot, Error> {
     let id = rand::random();
-    let held = run_phase(router, id, false).await?;
-    let frozen = run_phase(router, id, true).await?;
-    // Read last, so that no shard's state has a higher feature level than the placement.
+    let hold_responses = run_phase(router, id, false).await?;
+    let freeze_responses = run_phase(router, id, true).await?;
+    // Read the placement last, so that no shard snapshot has a higher feature level than the
+    // placement.
     let placement = router.refresh_placement(PHASE_TIMEOUT).await;
     let placement = placement.map_err(|error| client_errors::from_router(&error))?;
     Ok(BackupSnapshot {
         id,
-        time_ms: held.iter().map(|it| it.time_ms).min().unwrap_or_default(),
-        nodes: frozen.into_iter().map(|it| it.node).collect(),
+        time_ms: hold_responses
+            .iter()
+            .map(|response| response.time_ms)
+            .min()
+            .unwrap_or_default(),
+        nodes: freeze_responses
+            .into_iter()
+            .map(|response| response.node)
+            .collect(),
         cluster_id: placement.cluster_id.clone(),
         fingerprint: placement.secret.fingerprint(),
         active_level: placement.active_level,
@@ -141,9 +149,12 @@ pub(super) async fn stream_file(
         async move {
             // Use a non-retryable code, so that the caller can distinguish this from a cluster
             // outage.
-            let unreadable =
+            let to_unreadable_error =
                 |error: Error| client_errors::permanent(Code::NotDelivered, &error.message);
-            let block = media.read_block(&file, number).await.map_err(unreadable)?;
+            let block = media
+                .read_block(&file, number)
+                .await
+                .map_err(to_unreadable_error)?;
             router.replicas.snapshot_throttle().wait(block.len()).await;
             Ok(block)
         }

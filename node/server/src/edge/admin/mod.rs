@@ -16,8 +16,8 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryFutureExt as _};
 use roost_base::audit_log::{Action, AuditLog};
 use roost_base::auth::{AdminToken, DeviceKey};
-use roost_base::telemetry::Throttle;
-use roost_base::types::{NodeId, ShardId, UserId, validate_device_name};
+use roost_base::ids::{NodeId, ShardId, UserId, validate_device_name};
+use roost_base::logging::Throttle;
 use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::router::{Router, client_errors};
 use roost_messaging::service_handle::ServiceHandle;
@@ -56,7 +56,8 @@ const PAGE_SIZE: u32 = 200;
 const EXPORT_ROWS_MAX: usize = 16;
 /// Timeout for writing a line to the audit log. The command fails if it expires.
 const AUDIT_LOG_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of threads that write the audit log, and thus that a hung disk can block.
+/// Maximum number of threads that write the audit log. This limits how many threads a hung disk can
+/// block.
 const LOG_WRITERS_MAX: usize = 32;
 /// Timeout for refreshing this node's placement after the admin token is rotated.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -88,8 +89,8 @@ impl AdminService {
 
     /// Proposes a command to the meta shard.
     async fn change_cluster(&self, command: command::Command) -> Result<(), Status> {
-        let changed = propose_change(self.router()?, command, REQUEST_TIMEOUT).await;
-        changed.map_err(|error| to_status(&error))
+        let result = propose_change(self.router()?, command, REQUEST_TIMEOUT).await;
+        result.map_err(|error| to_status(&error))
     }
 
     fn router(&self) -> Result<&Arc<Router>, Status> {
@@ -263,9 +264,9 @@ impl Admin for AdminService {
                 }
                 Some(Change::Webhook(_)) | None => (Action::RemoveWebhook, ""),
             };
-            let changed = sessions.accounts.change_service(&user, change.clone());
-            let changed = changed.map_err(|error| to_status(&error));
-            self.with_audit(action, &user, name, changed).await?;
+            let operation = sessions.accounts.change_service(&user, change.clone());
+            let operation = operation.map_err(|error| to_status(&error));
+            self.with_audit(action, &user, name, operation).await?;
         }
         let service = sessions.accounts.service(&user).await;
         Ok(Response::new(service.map_err(|error| to_status(&error))?))
@@ -284,7 +285,7 @@ impl Admin for AdminService {
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
             if let Err(status) = accounts::export(&router, &user, &rows).await {
-                // If the receiver was dropped, the error is not needed either.
+                // If the receiver was dropped, there is no one to report the error to.
                 drop(rows.send(Err(status)).await);
             }
         });
@@ -304,7 +305,7 @@ impl Admin for AdminService {
         tokio::spawn(async move {
             for shard in router.placement().user_shards() {
                 if let Err(status) = accounts::list_shard(&router, shard, &accounts).await {
-                    // If the receiver was dropped, the error is not needed either.
+                    // If the receiver was dropped, there is no one to report the error to.
                     drop(accounts.send(Err(status)).await);
                     return;
                 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use roost_base::failure_detector::REPORT_AGE_MAX;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
 use roost_cluster::context::Placement;
 use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::controller::loss_analysis::analyze_loss;
@@ -59,9 +59,8 @@ pub(super) async fn set_node_state(
         state: request.state,
         accepts_loss: false,
     };
-    let changed =
-        propose_change(router, command::Command::SetNodeState(set), REQUEST_TIMEOUT).await;
-    changed.map_err(|error| to_status(&error))?;
+    let result = propose_change(router, command::Command::SetNodeState(set), REQUEST_TIMEOUT).await;
+    result.map_err(|error| to_status(&error))?;
     Ok(SetNodeStateResponse {
         node: node.to_string(),
         losses: Vec::new(),
@@ -71,8 +70,8 @@ pub(super) async fn set_node_state(
 /// Reports the data that would be lost with the node's disk.
 async fn dry_run(router: &Router, name: &str) -> Result<SetNodeStateResponse, Status> {
     // The meta shard may have no quorum.
-    let refreshed = router.refresh_placement(STATUS_TIMEOUT).await;
-    let placement = refreshed.unwrap_or_else(|_| router.placement());
+    let result = router.refresh_placement(STATUS_TIMEOUT).await;
+    let placement = result.unwrap_or_else(|_| router.placement());
     let node = resolve_node(&placement, name)?;
     let losses = analyze_loss(router, node, STATUS_TIMEOUT).await.into_iter();
     let losses = losses.map(|(shard, loss)| ShardLoss {
@@ -88,7 +87,7 @@ async fn dry_run(router: &Router, name: &str) -> Result<SetNodeStateResponse, St
 /// Returns the reason why the replicas of a leaving or lost node cannot currently be moved.
 pub(super) fn blocked_reason(
     placement: &Placement,
-    survey: &ClusterView,
+    view: &ClusterView,
     node: NodeId,
 ) -> Option<String> {
     let is_departing = matches!(
@@ -98,11 +97,11 @@ pub(super) fn blocked_reason(
     if is_departing && placement.moves_paused {
         return Some("moves are paused; see `roost shard resume-moves`".to_owned());
     }
-    is_departing.then(|| planner::removal_blocker(&survey.planner_input(), node))?
+    is_departing.then(|| planner::removal_blocker(&view.planner_input(), node))?
 }
 
-/// Describes what may delay the removal of a leaving or lost node, other than [`blocked_reason`]:
-/// other nodes that are not responding, and user files that only this node may have.
+/// Describes what may delay the removal of a leaving or lost node, apart from [`blocked_reason`]:
+/// other nodes that are not responding, and user files that may exist only on this node.
 pub(super) fn wait_reasons(
     placement: &Placement,
     responses: &NodeStatuses,
@@ -112,10 +111,10 @@ pub(super) fn wait_reasons(
     if !matches!(state, Some(NodeState::Leaving | NodeState::Lost)) {
         return String::new();
     }
-    let mut all_placed = placement
+    let mut all_replicas = placement
         .all_shards()
         .flat_map(|shard| placement.replicas(shard));
-    let has_replicas = all_placed.any(|(_, host)| *host == node);
+    let has_replicas = all_replicas.any(|(_, host)| *host == node);
     let files = match responses.get(&node).and_then(Option::as_ref) {
         _ if has_replicas || state == Some(NodeState::Lost) => None,
         Some(status) => status
@@ -141,7 +140,8 @@ pub(super) fn wait_reasons(
     reasons.join("; ")
 }
 
-/// Rejects finishing an upgrade while a node is down, because it may need the old binary again.
+/// Rejects finishing an upgrade while a node is down, because that node may need to run the old
+/// binary again.
 pub(super) async fn ensure_all_nodes_up(
     router: &Router,
     placement: &Placement,
@@ -150,21 +150,21 @@ pub(super) async fn ensure_all_nodes_up(
     let members = members.filter(|(id, _)| !placement.has_left(**id));
     let probes = members.map(async |(id, node)| {
         // The connection to a node that has just restarted may not be open yet.
-        let reached = tokio::time::timeout(STATUS_TIMEOUT, async {
+        let probe = tokio::time::timeout(STATUS_TIMEOUT, async {
             while !router.replicas.is_reachable(*id).await {
                 tokio::time::sleep(PROBE_INTERVAL).await;
             }
         });
-        reached.await.is_err().then_some(node.name.as_str())
+        probe.await.is_err().then_some(node.name.as_str())
     });
-    let down: Vec<&str> = join_all(probes).await.into_iter().flatten().collect();
-    if down.is_empty() {
+    let down_nodes: Vec<&str> = join_all(probes).await.into_iter().flatten().collect();
+    if down_nodes.is_empty() {
         return Ok(());
     }
     let reason = format!(
         "cannot raise the feature level while a node is down: start {}, or remove a permanently \
          lost node with `roost node remove --lost`",
-        down.join(", ")
+        down_nodes.join(", ")
     );
     Err(to_status(&client_errors::permanent(
         Code::Forbidden,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::join_all;
-use roost_base::types::{NodeId, ShardId};
+use roost_base::ids::{NodeId, ShardId};
 use roost_cluster::context::Placement;
 use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::peer::Lane;
@@ -32,22 +32,22 @@ pub(super) async fn recover(
 ) -> Result<RecoverShardResponse, Status> {
     let shard = ShardId(request.shard);
     let reject = |reason: &str| to_status(&client_errors::permanent(Code::Forbidden, reason));
-    // The meta shard may be the one without a quorum.
-    let refreshed = router.refresh_placement(STATUS_TIMEOUT).await;
-    let placement = refreshed.unwrap_or_else(|_| router.placement());
+    // The refresh may fail, because the meta shard itself may have lost its quorum.
+    let refresh_result = router.refresh_placement(STATUS_TIMEOUT).await;
+    let placement = refresh_result.unwrap_or_else(|_| router.placement());
     // A recovered meta shard may not know of a node that joined recently and then died.
-    let lost = request.lost.iter().map(|name| match NodeId::parse(name) {
+    let lost_nodes = request.lost.iter().map(|name| match NodeId::parse(name) {
         Ok(id) => Ok(id),
         Err(_) => resolve_node(&placement, name),
     });
-    let lost: Vec<NodeId> = lost.collect::<Result<_, _>>()?;
+    let lost_nodes: Vec<NodeId> = lost_nodes.collect::<Result<_, _>>()?;
     let recover_request = RecoverRequest {
         shard: shard.0,
-        lost: lost.iter().map(NodeId::to_string).collect(),
+        lost: lost_nodes.iter().map(NodeId::to_string).collect(),
         dry_run: true,
     };
-    let responses = survey(router, &placement, &recover_request).await;
-    for (node, name) in lost.iter().zip(&request.lost) {
+    let responses = query_replicas(router, &placement, &recover_request).await;
+    for (node, name) in lost_nodes.iter().zip(&request.lost) {
         if responses.contains_key(node) {
             return Err(reject(&format!(
                 "node {name} is responding, so it is not lost. If it is running but has lost its \
@@ -72,25 +72,25 @@ pub(super) async fn recover(
         return Ok(response);
     }
     if shard != ShardId::META {
-        // If the lost nodes are still running behind a network partition, they hold the meta
-        // shard's quorum, and this fails.
-        record_lost(router, &lost).await?;
+        // If the supposedly lost nodes are still running behind a network partition, they hold the
+        // meta shard's quorum, so this call fails.
+        record_lost(router, &lost_nodes).await?;
     }
     let recover_request = RecoverRequest {
         dry_run: false,
         ..recover_request
     };
-    let recovered = start_recovery(router, node, recover_request).await?;
-    response.in_progress = recovered.in_progress;
-    if shard == ShardId::META && !recovered.in_progress {
-        record_lost(router, &lost).await?;
+    let recovery = start_recovery(router, node, recover_request).await?;
+    response.in_progress = recovery.in_progress;
+    if shard == ShardId::META && !recovery.in_progress {
+        record_lost(router, &lost_nodes).await?;
     }
     Ok(response)
 }
 
 /// Queries all nodes for their replica of the shard. Maps each node that responds to its report, or
 /// to `None` if it has no replica.
-async fn survey(
+async fn query_replicas(
     router: &Router,
     placement: &Placement,
     recover_request: &RecoverRequest,
@@ -147,7 +147,7 @@ async fn start_recovery(
     recover_request: RecoverRequest,
 ) -> Result<RecoverResponse, Status> {
     match call_node(router, node, recover_request, RECOVER_TIMEOUT).await {
-        Some(Ok(recovered)) => Ok(recovered),
+        Some(Ok(response)) => Ok(response),
         Some(Err(reason)) => Err(to_status(&client_errors::permanent(
             Code::Forbidden,
             &reason,
@@ -184,9 +184,9 @@ async fn call_node(
     })
 }
 
-async fn record_lost(router: &Router, lost: &[NodeId]) -> Result<(), Status> {
+async fn record_lost(router: &Router, lost_nodes: &[NodeId]) -> Result<(), Status> {
     let placement = router.placement();
-    for node in lost {
+    for node in lost_nodes {
         if placement.node_state(*node).is_none() {
             continue;
         }
@@ -195,8 +195,8 @@ async fn record_lost(router: &Router, lost: &[NodeId]) -> Result<(), Status> {
             state: NodeState::Lost.into(),
             accepts_loss: true,
         });
-        let recorded = propose_change(router, set, REQUEST_TIMEOUT).await;
-        recorded.map_err(|error| to_status(&error))?;
+        let result = propose_change(router, set, REQUEST_TIMEOUT).await;
+        result.map_err(|error| to_status(&error))?;
     }
     Ok(())
 }

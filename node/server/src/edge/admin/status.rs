@@ -1,6 +1,6 @@
 //! The cluster status, aggregated from the responses of all nodes.
 
-use roost_base::types::{NodeId, ShardId};
+use roost_base::ids::{NodeId, ShardId};
 use roost_cluster::context::Placement;
 use roost_cluster::controller::rebalance::ClusterView;
 use roost_cluster::peer::Lane;
@@ -13,8 +13,8 @@ use super::{NodeStatuses, STATUS_TIMEOUT, nodes};
 
 pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
     // If the meta shard has no quorum, fall back to this node's cached placement.
-    let refreshed = router.refresh_placement(STATUS_TIMEOUT).await;
-    let placement = refreshed.unwrap_or_else(|_| router.placement());
+    let result = router.refresh_placement(STATUS_TIMEOUT).await;
+    let placement = result.unwrap_or_else(|_| router.placement());
     let calls = placement.nodes().keys().map(|node| async {
         let status_request = peer::Request {
             request: Some(request::Request::Status(peer::StatusRequest {})),
@@ -28,7 +28,7 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         }
     });
     let responses: NodeStatuses = futures::future::join_all(calls).await.into_iter().collect();
-    let survey = ClusterView::new(router);
+    let view = ClusterView::new(router);
     let nodes = placement.nodes().iter().map(|(id, node)| Node {
         id: id.to_string(),
         name: node.name.clone(),
@@ -40,7 +40,7 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         version: node.version.clone(),
         zone: node.zone.clone(),
         state: placement.node_state(*id).unwrap_or_default().into(),
-        blocked_reason: nodes::blocked_reason(&placement, &survey, *id).unwrap_or_default(),
+        blocked_reason: nodes::blocked_reason(&placement, &view, *id).unwrap_or_default(),
         waits_for: nodes::wait_reasons(&placement, &responses, *id),
     });
     let mut nodes: Vec<Node> = nodes.collect();
@@ -88,7 +88,7 @@ fn shard_status(placement: &Placement, shard: ShardId, responses: &NodeStatuses)
         .max_by_key(|(_, replica)| replica.term);
     let last_log = leader.map_or(0, |(_, replica)| replica.last_log);
     let replicas = placement.replicas(shard).iter().map(|(id, node)| {
-        let reported = responses
+        let replica_status = responses
             .get(node)
             .and_then(Option::as_ref)
             .and_then(|status| {
@@ -99,11 +99,12 @@ fn shard_status(placement: &Placement, shard: ShardId, responses: &NodeStatuses)
             });
         Replica {
             node: node.to_string(),
-            role: reported.map_or_else(|| "unreachable".to_owned(), |replica| replica.role.clone()),
-            lag_entries: reported
+            role: replica_status
+                .map_or_else(|| "unreachable".to_owned(), |replica| replica.role.clone()),
+            lag_entries: replica_status
                 .map_or(last_log, |replica| last_log.saturating_sub(replica.applied)),
             replica: id.0,
-            snapshot_bytes: reported.and_then(|replica| replica.snapshot_bytes),
+            snapshot_bytes: replica_status.and_then(|replica| replica.snapshot_bytes),
         }
     });
     Shard {

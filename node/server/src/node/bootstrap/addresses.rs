@@ -22,18 +22,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use roost_base::telemetry::Throttle;
-use roost_base::types::NodeId;
+use roost_base::ids::NodeId;
+use roost_base::logging::Throttle;
 use roost_cluster::peer::grpc::ConnectError;
 use roost_proto::peer::Introduction;
 use roost_proto::storage::Plan;
 use roost_state::storage;
 use tokio::sync::watch;
 
-use super::{Bootstrap, round};
+use super::{Bootstrap, decision};
 
 /// Timeout for a response, which takes four round trips with TLS. A node that accepts connections
-/// but does not respond delays startup by this long; a dead host delays it less.
+/// but does not respond delays startup by the full timeout; a dead host causes a shorter delay.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between introductions to unresponsive nodes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,12 +45,12 @@ impl Bootstrap {
     /// Returns the candidate peer addresses of a node, most likely first.
     pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<String> {
         let placement = self.context.placement();
-        let recorded = placement.nodes().get(&node);
-        let recorded = recorded.map(|node| node.peer_address.clone());
+        let recorded_address = placement.nodes().get(&node);
+        let recorded_address = recorded_address.map(|node| node.peer_address.clone());
         let mut addresses: Vec<String> = self
             .announced_address(node)
             .into_iter()
-            .chain(recorded)
+            .chain(recorded_address)
             .collect();
         addresses.dedup();
         addresses
@@ -78,8 +78,8 @@ impl Bootstrap {
         let responses =
             responses.filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
         for (address, response) in responses.clone() {
-            round::check_not_cloned(&self.introduction(), address, response)?;
-            round::check_not_removed(response)?;
+            decision::check_not_cloned(&self.introduction(), address, response)?;
+            decision::check_not_removed(response)?;
         }
         for (address, response) in responses {
             self.handle_response(address, response)?;
@@ -87,8 +87,8 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Keeps introducing this node to all nodes that it cannot reach, until it leaves the cluster.
-    /// `unreachable` holds the nodes to which no link can be opened.
+    /// Keeps introducing this node to all nodes that it cannot reach, until this node leaves the
+    /// cluster. `unreachable` holds the nodes to which no link can be opened.
     ///
     /// # Errors
     /// Fails if a previously unresponsive node reveals that this node's store was rolled back.
@@ -100,8 +100,8 @@ impl Bootstrap {
         while !self.context.placement().has_left(self.context.node_id) {
             tokio::time::sleep(ROUND_INTERVAL).await;
             self.report_foreign();
-            let unresponsive = self.addresses_to_probe(&unreachable.borrow());
-            match self.announce_to(unresponsive).await {
+            let targets = self.addresses_to_probe(&unreachable.borrow());
+            match self.announce_to(targets).await {
                 Err(error) if error.is::<storage::Error>() => return Err(error),
                 Err(error) => {
                     if REJECTED.record().is_some() {
@@ -128,15 +128,15 @@ impl Bootstrap {
         if cluster(&response.plan) != cluster(&self.plan.borrow()) {
             return Ok(());
         }
-        if let Some(newer) = &response.cluster {
-            self.context.update_placement(newer);
+        if let Some(newer_state) = &response.cluster {
+            self.context.update_placement(newer_state);
         }
         let node = response.node.clone().unwrap_or_default();
         let id = NodeId::parse(&node.id).ok();
         let Some(id) = id.filter(|id| self.is_member(*id)) else {
             return Ok(());
         };
-        if let Err(reason) = round::check_versions(response) {
+        if let Err(reason) = decision::check_versions(response) {
             tracing::warn!(
                 address,
                 reason,
@@ -154,12 +154,12 @@ impl Bootstrap {
     /// recorded one is included, because a clone of this node may be running there.
     fn all_addresses(&self) -> BTreeSet<String> {
         let placement = self.context.placement();
-        let recorded = placement
+        let recorded_addresses = placement
             .nodes()
             .values()
             .map(|node| node.peer_address.clone());
         let own_address = &self.context.record.peer_address;
-        let addresses = recorded.chain(self.initial_nodes());
+        let addresses = recorded_addresses.chain(self.initial_nodes());
         addresses.filter(|address| address != own_address).collect()
     }
 
@@ -167,9 +167,9 @@ impl Bootstrap {
     /// peer with a newer state.
     pub(super) fn addresses_to_probe(&self, unreachable: &BTreeSet<NodeId>) -> BTreeSet<String> {
         let placement = self.context.placement();
-        let others = placement.nodes().keys().copied();
-        let others = others.filter(|node| *node != self.context.node_id);
-        let (reachable, unresponsive): (Vec<NodeId>, Vec<NodeId>) = others.partition(|node| {
+        let other_nodes = placement.nodes().keys().copied();
+        let other_nodes = other_nodes.filter(|node| *node != self.context.node_id);
+        let (reachable, unresponsive): (Vec<NodeId>, Vec<NodeId>) = other_nodes.partition(|node| {
             self.announced_address(*node).is_some() && !unreachable.contains(node)
         });
         let addresses = |nodes: Vec<NodeId>| nodes.into_iter().flat_map(|id| self.addresses_of(id));

@@ -1,7 +1,7 @@
 //! Tracks nodes of other clusters that respond at this cluster's addresses or contact this node.
 //!
 //! This happens when the old cluster is still running after a restore. Both clusters then accept
-//! messages, and the users of one never receive messages sent through the other.
+//! messages, and users connected to one cluster never receive messages sent through the other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -7,19 +7,19 @@
 //! wait, stay unready and report which node they are waiting for.
 //!
 //! A node that already knows a cluster is never ignored, so no second cluster can be created while
-//! the disk of any bootstrap node survives. If none survives, or all bootstrap nodes have been
-//! replaced, the nodes of that cluster still introduce themselves at the bootstrap addresses
-//! ([`addresses`]). Empty bootstrap nodes therefore listen for a while first, and join the cluster
-//! of any such node that contacts them.
+//! the disk of any bootstrap node survives. If no such disk survives, or all bootstrap nodes have
+//! been replaced, the nodes of the existing cluster still introduce themselves at the bootstrap
+//! addresses ([`addresses`]). Empty bootstrap nodes therefore listen for a while first, and join
+//! the cluster of any member that contacts them.
 //!
-//! A node that the cluster does not know joins it. This happens if its address is not in
-//! `cluster.initial_nodes` or its disk was wiped. The node that receives its introduction requests
-//! admission from the meta shard (`controller/join_requests.rs`). A node that lost only its store
-//! (see `rebuild`) rejoins its old cluster and never creates one.
+//! A node that is unknown to the cluster joins as a new member. This happens if its address is not
+//! in `cluster.initial_nodes` or its disk was wiped. The node that receives its introduction
+//! requests admission from the meta shard (`controller/join_requests.rs`). A node that lost only
+//! its store (see `rebuild`) rejoins its old cluster and never creates a new one.
 
 mod addresses;
+mod decision;
 mod foreign_nodes;
-mod round;
 #[cfg(test)]
 mod tests;
 
@@ -28,35 +28,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use decision::{Decision, JoinInfo};
 use foreign_nodes::ForeignNodes;
 use parking_lot::Mutex;
 use roost_base::auth::{AdminToken, SECRET_BYTES};
-use roost_base::types::{NodeId, ReplicaId};
+use roost_base::ids::{NodeId, ReplicaId};
 use roost_base::versions::PEER_WIRE_VERSION;
 use roost_cluster::context::{NodeContext, Placement};
 use roost_cluster::peer::grpc;
 use roost_cluster::peer::grpc::ConnectError;
 use roost_cluster::peer::server::AdmissionPolicy;
 use roost_cluster::rocks::crash_points;
-use roost_cluster::tls::cluster::ClusterTls;
+use roost_cluster::tls::peer_mtls::ClusterTls;
 use roost_proto::peer::Introduction;
 use roost_proto::storage::{ClusterState, IdentityFile, NodeRecord, Plan, SyncCount};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, value};
 use roost_state::{placement, storage};
-use round::{Decision, JoinInfo};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{admin_token, identity, local_replicas};
+use super::{admin_secrets, identity, replica_records};
 
 /// Interval between rounds of introductions.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for the response from one address.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time that empty bootstrap nodes listen for an existing cluster before creating one. Its nodes
-/// make contact within a few seconds; see [`addresses`]. Skipped on loopback, where `roost dev`
-/// runs all nodes.
+/// Time that empty bootstrap nodes listen for an existing cluster before creating one. The nodes of
+/// an existing cluster make contact within a few seconds; see [`addresses`]. Skipped on loopback,
+/// where `roost dev` runs all nodes.
 const DISCOVERY_WINDOW: Duration = Duration::from_secs(5);
 /// Number of rounds between log lines while waiting.
 const ROUNDS_PER_LOG_LINE: u32 = 25;
@@ -76,7 +76,7 @@ pub(crate) struct Bootstrap {
     /// Address of the last node that introduced itself with a newer cluster state than this node's.
     /// This node may not belong to a cluster yet.
     newer_peer: Mutex<Option<String>>,
-    foreign: Mutex<ForeignNodes>,
+    foreign_nodes: Mutex<ForeignNodes>,
 }
 
 impl Bootstrap {
@@ -104,7 +104,7 @@ impl Bootstrap {
                 );
             }
         }
-        let path = admin_token::path(data_dir);
+        let path = admin_secrets::path(data_dir);
         let admin_token = match plan {
             Some(_) => {
                 Some(AdminToken::read(&path).context("failed to read the cluster's admin token")?)
@@ -124,7 +124,8 @@ impl Bootstrap {
             }
             None => identity_file,
         };
-        // Record each node's sync count at its last start, as last received from the meta shard.
+        // Record the sync count that each node had at its last start, as most recently reported by
+        // the meta shard.
         for (id, node) in context.placement().nodes() {
             if let Some(sync_count) = node.sync_count {
                 context.sync_counts.record(*id, sync_count);
@@ -138,7 +139,7 @@ impl Bootstrap {
             admin_token: Mutex::new(admin_token),
             announced_addresses: Mutex::default(),
             newer_peer: Mutex::default(),
-            foreign: Mutex::default(),
+            foreign_nodes: Mutex::default(),
         }))
     }
 
@@ -191,7 +192,7 @@ impl Bootstrap {
         {
             return;
         }
-        let is_new = self.foreign.lock().record(address, cluster_id);
+        let is_new = self.foreign_nodes.lock().record(address, cluster_id);
         if is_new && let Some(warning) = self.report_foreign() {
             tracing::warn!("{warning}");
         }
@@ -199,7 +200,7 @@ impl Bootstrap {
 
     /// Updates and returns the warning about other clusters that `roost status` shows.
     fn report_foreign(&self) -> Option<String> {
-        let warning = self.foreign.lock().warning();
+        let warning = self.foreign_nodes.lock().warning();
         self.context
             .health
             .set_warning("other cluster", warning.clone());
@@ -211,7 +212,7 @@ impl Bootstrap {
     /// # Errors
     /// Fails on irreconcilable settings, a copied data directory, or data from another cluster.
     pub(crate) async fn wait_for_cluster(&self) -> anyhow::Result<Plan> {
-        let (mut rounds, started) = (0u32, Instant::now());
+        let (mut rounds, started_at) = (0u32, Instant::now());
         loop {
             if let Some(plan) = &*self.plan.borrow() {
                 return Ok(plan.clone());
@@ -220,20 +221,22 @@ impl Bootstrap {
             let contacts: BTreeSet<String> =
                 self.initial_nodes().into_iter().chain(newer_peer).collect();
             let responses = self.send_introductions(contacts, RESPONSE_TIMEOUT).await;
-            let round = match round::decide(&self.introduction(), responses)? {
-                Decision::Create(nodes) => match self.reason_to_defer_creation(started.elapsed()) {
-                    Some(reason) => Decision::Wait(reason),
-                    None => Decision::Create(nodes),
-                },
-                round => round,
+            let decision = match decision::decide(&self.introduction(), responses)? {
+                Decision::Create(nodes) => {
+                    match self.reason_to_defer_creation(started_at.elapsed()) {
+                        Some(reason) => Decision::Wait(reason),
+                        None => Decision::Create(nodes),
+                    }
+                }
+                decision => decision,
             };
-            match round {
-                Decision::Join(joined) => {
+            match decision {
+                Decision::Join(join_info) => {
                     let JoinInfo {
                         plan,
                         cluster,
                         token,
-                    } = *joined;
+                    } = *join_info;
                     tracing::info!(cluster = plan.cluster_id, "joining the cluster");
                     self.adopt(plan, Some(cluster), token)?;
                 }
@@ -249,7 +252,7 @@ impl Bootstrap {
                 }
                 Decision::Wait(reason) => {
                     if rounds.is_multiple_of(ROUNDS_PER_LOG_LINE) {
-                        tracing::info!(reason, "the node waits for its cluster");
+                        tracing::info!(reason, "the node is waiting for its cluster");
                     }
                     self.context.health.set_waiting(reason);
                     rounds = rounds.wrapping_add(1);
@@ -314,7 +317,7 @@ impl Bootstrap {
     /// Generates the admin token for a new cluster. After a crash between writing the token and
     /// writing the plan, the file holds a token that no cluster uses yet, so that token is reused.
     fn load_or_generate_admin_token(&self) -> anyhow::Result<AdminToken> {
-        let path = admin_token::path(&self.context.config.data_dir);
+        let path = admin_secrets::path(&self.context.config.data_dir);
         if path.exists() {
             Ok(AdminToken::read(&path)?)
         } else {
@@ -345,7 +348,7 @@ impl Bootstrap {
         token: AdminToken,
     ) -> anyhow::Result<()> {
         let (store, data_dir) = (&self.context.store, &self.context.config.data_dir);
-        let path = admin_token::path(data_dir);
+        let path = admin_secrets::path(data_dir);
         if !path.exists() {
             token.write_new(&path)?;
         } else if self.identity_file.is_none() && AdminToken::read(&path)?.hash() != token.hash() {
@@ -357,14 +360,18 @@ impl Bootstrap {
             );
         }
         let mut batch = Batch::default();
-        let me = self.context.node_id.to_string();
+        let local_id = self.context.node_id.to_string();
         let initial_shards: &[_] = match self.identity_file {
             None => &plan.placement,
             Some(_) => &[],
         };
         for shard in initial_shards {
-            for replica in shard.replicas.iter().filter(|replica| replica.node == me) {
-                let row = local_replicas::active(shard.shard, replica.replica);
+            for replica in shard
+                .replicas
+                .iter()
+                .filter(|replica| replica.node == local_id)
+            {
+                let row = replica_records::active(shard.shard, replica.replica);
                 batch.put_row(&Key::Replica(ReplicaId(replica.replica)), &row);
             }
         }
@@ -436,21 +443,21 @@ impl AdmissionPolicy for Bootstrap {
     fn check_stores(
         &self,
         node: NodeId,
-        opened: SyncCount,
-        remembered: SyncCount,
+        peer_count_at_open: SyncCount,
+        last_known_own_count: SyncCount,
     ) -> Result<(), String> {
         let sync_counts = &self.context.sync_counts;
-        sync_counts.check(node, opened)?;
+        sync_counts.check(node, peer_count_at_open)?;
         sync_counts
-            .check_own(remembered)
+            .check_own(last_known_own_count)
             .map_err(|error| error.to_string())?;
-        sync_counts.record(node, opened);
+        sync_counts.record(node, peer_count_at_open);
         Ok(())
     }
 
     /// Only cluster members receive the admin token.
     fn introduce(&self, node: NodeId, requester: Introduction) -> Introduction {
-        let requester_settings = round::fixed_settings(&requester);
+        let requester_settings = decision::fixed_settings(&requester);
         let mut introduction = self.introduction();
         introduction.plan = self.plan.borrow().clone();
         let record = requester.node.unwrap_or_default();
@@ -464,8 +471,8 @@ impl AdmissionPolicy for Bootstrap {
             introduction.known_sync_count = self.check_sync_count(node, &record);
             self.record_address(node, record.peer_address);
             if let Some(token) = &*self.admin_token.lock() {
-                let rotated = self.context.placement().admin_token.clone();
-                let token = rotated.as_ref().unwrap_or(token);
+                let rotated_token = self.context.placement().admin_token.clone();
+                let token = rotated_token.as_ref().unwrap_or(token);
                 introduction.admin_token = token.reveal();
                 let is_older = requester.epoch == 0 || requester.epoch < introduction.epoch;
                 introduction.cluster = is_older.then(|| self.latest_cluster_state()).flatten();

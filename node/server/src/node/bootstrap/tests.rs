@@ -119,7 +119,11 @@ async fn empty_bootstrap_node_joins_cluster_that_contacts_it() {
 async fn stale_node_discovers_current_members() {
     let (stale, former, current) = (Node::start(), Node::start(), Node::start());
     let plan = stale.bootstrap.wait_for_cluster().await.unwrap();
-    let token = || AdminToken::read(&admin_token::path(&stale.bootstrap.context.config.data_dir));
+    let token = || {
+        AdminToken::read(&admin_secrets::path(
+            &stale.bootstrap.context.config.data_dir,
+        ))
+    };
     let context = &stale.bootstrap.context;
     context
         .update_placement(&state(&plan, 1, &[&stale, &former]))

@@ -13,15 +13,15 @@
 //! may be dead, it makes the changes that do not depend on that replica.
 
 #[cfg(test)]
-mod model;
+mod model_check;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_cluster::context::Placement;
 use roost_cluster::raft::{DesiredReplicas, MembershipStep, RaftGroup};
 use roost_cluster::replica::Replica;
@@ -30,14 +30,14 @@ use roost_proto::storage::{
     FinishMove, LocalReplica, Move, ReplicaState, StartMove, command, outcome,
 };
 
-use super::local_replicas;
+use super::replica_records;
 
 /// Timeout for the meta shard's response in one round.
 const META_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a leader waits for a replica to catch up before rechecking the placement.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A learner that has been silent for this long is replaced by a new replica that has caught up. A
-/// restart takes less time.
+/// Time after which an unresponsive learner is replaced by a new replica that has caught up. It is
+/// longer than a node restart takes.
 const SILENT_LEARNER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay after a failed leader transfer. Each attempt stalls the shard's proposals.
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -49,8 +49,8 @@ pub(crate) struct Moves {
     reconfiguring: Arc<Mutex<BTreeSet<ShardId>>>,
 }
 
-/// The meta shard did not respond. The round ends, because every further request would also wait
-/// for it.
+/// Error returned when the meta shard does not respond. It ends the round, because every further
+/// request would also have to wait for the meta shard.
 pub(crate) struct MetaUnavailable;
 
 impl Moves {
@@ -82,11 +82,11 @@ impl Moves {
         };
         for row in rows.iter_mut().filter(|row| is_moved(&placement, row)) {
             let shard = ShardId(row.shard);
-            let open = self.router.replicas.get(shard);
-            if open.is_some_and(|replica| replica.id().0 == row.replica) {
+            let open_replica = self.router.replicas.get(shard);
+            if open_replica.is_some_and(|replica| replica.id().0 == row.replica) {
                 self.router.replicas.close(shard).await;
             }
-            local_replicas::retire(&*self.router.context.store, row)?;
+            replica_records::retire(&*self.router.context.store, row)?;
             tracing::info!(%shard, replica = row.replica, "deleted the data of a replaced or moved replica");
         }
         Ok(())
@@ -99,8 +99,9 @@ impl Moves {
     ) -> Result<(), MetaUnavailable> {
         let shard = ShardId(local.shard);
         let placement = self.router.placement();
-        // The replacement is in progress, or must wait for another move to finish. If a move's new
-        // replica has failed, the move continues with another one.
+        // Skip the request if the replacement is already in progress or another move must finish
+        // first. The exception is a move whose new replica has failed: it continues with another
+        // new replica.
         let must_wait = placement
             .move_of(shard)
             .is_some_and(|existing| existing.to != local.replica || existing.cancelled);
@@ -117,8 +118,8 @@ impl Moves {
         let command = command::Command::StartMove(start);
         let response = self.router.propose(ShardId::META, command, META_TIMEOUT);
         match response.await.map(|outcome| outcome.outcome) {
-            Ok(Some(outcome::Outcome::Move(started))) => {
-                tracing::info!(%shard, old = local.replica, new = started.to, "replica replacement scheduled");
+            Ok(Some(outcome::Outcome::Move(new_move))) => {
+                tracing::info!(%shard, old = local.replica, new = new_move.to, "replica replacement scheduled");
             }
             // The next round retries.
             Ok(other) => {
@@ -149,7 +150,7 @@ impl Moves {
             .get(ShardId(replica_move.shard))
             .is_none();
         (is_for_this_store && !is_known && is_free && !replica_move.cancelled)
-            .then(|| local_replicas::active(replica_move.shard, replica_move.to))
+            .then(|| replica_records::active(replica_move.shard, replica_move.to))
     }
 
     /// Reconciles a shard's membership with the placement, if this replica is the leader. Runs in a
@@ -159,7 +160,7 @@ impl Moves {
         let is_settled = || {
             let target = MembershipTarget::new(shard, &placement, replica.group());
             target.active_move.is_none()
-                && replica.group().next_step(&target.copies) == MembershipStep::Done
+                && replica.group().next_step(&target.desired) == MembershipStep::Done
         };
         let must_record = placement.must_report_replicas(shard, replica.id());
         if placement.epoch == 0 || !replica.is_serving() || !must_record && is_settled() {
@@ -179,32 +180,37 @@ impl Moves {
 
 /// The membership that a shard's leader must establish.
 struct MembershipTarget {
-    copies: DesiredReplicas,
+    desired: DesiredReplicas,
     /// The shard's move, if any.
     active_move: Option<Move>,
-    /// Whether the move is cancelled, so that `copies` excludes its new replica.
+    /// Whether the move is cancelled, in which case `desired` excludes its new replica.
     is_cancelled: bool,
 }
 
 impl MembershipTarget {
     fn new(shard: ShardId, placement: &Placement, group: &RaftGroup) -> Self {
-        let (placed, replica_move) = (placement.replicas(shard), placement.move_of(shard));
+        let (assigned_replicas, replica_move) =
+            (placement.replicas(shard), placement.move_of(shard));
         let state = group.state().current();
-        let (copies, is_cancelled) =
-            target_copies(placed, replica_move, &state.members, &state.voters);
+        let (desired, is_cancelled) = target_replicas(
+            assigned_replicas,
+            replica_move,
+            &state.members,
+            &state.voters,
+        );
         Self {
-            copies,
+            desired,
             active_move: replica_move.cloned(),
             is_cancelled,
         }
     }
 
-    /// Returns the move if it adds a replica and is blocked only by `lagging`, which has been
-    /// silent for too long. The new replica then replaces the silent one, which is a learner and is
-    /// further behind.
+    /// Returns the active move if it adds a replica and is blocked only by `lagging`, which has
+    /// been unresponsive for too long. The new replica then replaces `lagging`, which is a learner
+    /// and is further behind.
     fn move_blocked_by(&self, lagging: ReplicaId, group: &RaftGroup) -> Option<&Move> {
         let replica_move = self.active_move.as_ref()?;
-        let is_old = self.copies.incoming.is_some_and(|new| new != lagging);
+        let is_old = self.desired.incoming.is_some_and(|new| new != lagging);
         (replica_move.from == 0 && is_old && group.silence_of(lagging) > SILENT_LEARNER_TIMEOUT)
             .then_some(replica_move)
     }
@@ -217,7 +223,7 @@ async fn advance(router: &Router, replica: &Replica) -> bool {
     // The cached placement is good enough for deciding to wait.
     let placement = router.placement();
     let cached = MembershipTarget::new(shard, &placement, group);
-    if let MembershipStep::AwaitCatchUp(lagging) = group.next_step(&cached.copies)
+    if let MembershipStep::AwaitCatchUp(lagging) = group.next_step(&cached.desired)
         && cached.move_blocked_by(lagging, group).is_none()
         && !placement.must_report_replicas(shard, replica.id())
     {
@@ -239,16 +245,16 @@ async fn advance(router: &Router, replica: &Replica) -> bool {
         return false;
     }
     let target = MembershipTarget::new(shard, &placement, group);
-    if target.copies.replicas.is_empty() {
+    if target.desired.replicas.is_empty() {
         return false;
     }
-    match group.next_step(&target.copies) {
+    match group.next_step(&target.desired) {
         MembershipStep::AwaitCatchUp(lagging) => match target.move_blocked_by(lagging, group) {
             Some(replica_move) => replace_silent_learner(router, replica_move, lagging).await,
             None => false,
         },
         MembershipStep::TransferLeader => {
-            transfer_leadership(router, replica, &target.copies.replicas).await;
+            transfer_leadership(router, replica, &target.desired.replicas).await;
             false
         }
         MembershipStep::Done => {
@@ -258,29 +264,29 @@ async fn advance(router: &Router, replica: &Replica) -> bool {
             false
         }
         step => {
-            let changed = group.apply_step(step).await;
-            let changed = changed.inspect_err(
+            let result = group.apply_step(step).await;
+            let result = result.inspect_err(
                 |error| tracing::warn!(%shard, %error, "cannot change the shard's membership yet"),
             );
-            changed.is_ok()
+            result.is_ok()
         }
     }
 }
 
 /// Returns the members of a shard that `leader` leads: the leader, then the other voters, then the
-/// learners. A node unknown to a recovered meta shard sends its record soon unless it is dead, in
-/// which case the shard continues without it.
+/// learners. If a recovered meta shard does not know a node, that node soon sends its record. If
+/// the node is dead, the shard continues without it.
 fn members(placement: &Placement, leader: &Replica) -> Vec<(ReplicaId, NodeId)> {
-    let (me, group) = (leader.id(), leader.group());
+    let (leader_id, group) = (leader.id(), leader.group());
     let state = group.state().current();
     let members = state.members.iter().map(|(id, node)| (*id, *node));
     let mut members: Vec<_> = members
         .filter(|(id, node)| {
-            let is_known = *id == me || placement.node_state(*node).is_some();
+            let is_known = *id == leader_id || placement.node_state(*node).is_some();
             is_known || group.silence_of(*id) < SILENT_LEARNER_TIMEOUT
         })
         .collect();
-    members.sort_by_key(|(id, _)| (*id != me, !state.voters.contains(id)));
+    members.sort_by_key(|(id, _)| (*id != leader_id, !state.voters.contains(id)));
     members
 }
 
@@ -308,8 +314,8 @@ async fn replace_silent_learner(router: &Router, replica_move: &Move, lagging: R
 /// Returns the replicas that a shard's leader must establish, and whether the move's new replica is
 /// excluded because the move is cancelled. Once the new replica is a voter, it is too late to
 /// cancel.
-fn target_copies(
-    placed: &[(ReplicaId, NodeId)],
+fn target_replicas(
+    assigned_replicas: &[(ReplicaId, NodeId)],
     replica_move: Option<&Move>,
     members: &BTreeMap<ReplicaId, NodeId>,
     voters: &[ReplicaId],
@@ -319,42 +325,45 @@ fn target_copies(
         incoming: None,
     };
     let Some(replica_move) = replica_move else {
-        return (settled(placed.to_vec()), false);
+        return (settled(assigned_replicas.to_vec()), false);
     };
     let (from, to) = (ReplicaId(replica_move.from), ReplicaId(replica_move.to));
     if !replica_move.cancelled || voters.contains(&to) {
-        let copies = DesiredReplicas {
-            replicas: copies_after_move(placed, replica_move),
+        let desired = DesiredReplicas {
+            replicas: replicas_after_move(assigned_replicas, replica_move),
             incoming: Some(to),
         };
-        return (copies, false);
+        return (desired, false);
     }
     if replica_move.from == 0 || members.contains_key(&from) {
-        return (settled(placed.to_vec()), true);
+        return (settled(assigned_replicas.to_vec()), true);
     }
-    // An earlier new replica replaced the old one and was then lost. Both may be dead, so keep the
-    // current members until the next move, or until the old replica is added again.
-    let mut others: Vec<_> = members.iter().map(|(id, node)| (*id, *node)).collect();
-    others.retain(|(id, _)| *id != to);
-    others.sort_by_key(|(id, _)| !voters.contains(id));
-    (settled(others), true)
+    // A previous new replica replaced the old replica and was then lost. Both may be dead, so keep
+    // the current members until the next move, or until the old replica is added again.
+    let mut other_members: Vec<_> = members.iter().map(|(id, node)| (*id, *node)).collect();
+    other_members.retain(|(id, _)| *id != to);
+    other_members.sort_by_key(|(id, _)| !voters.contains(id));
+    (settled(other_members), true)
 }
 
 /// Returns the replicas that a shard will have after its move, preferred leader first.
-fn copies_after_move(
-    placed: &[(ReplicaId, NodeId)],
+fn replicas_after_move(
+    assigned_replicas: &[(ReplicaId, NodeId)],
     replica_move: &Move,
 ) -> Vec<(ReplicaId, NodeId)> {
-    let mut copies = placed.to_vec();
+    let mut replicas = assigned_replicas.to_vec();
     // The meta shard accepts only known nodes, so the id is valid.
     if let Ok(node) = NodeId::parse(&replica_move.node) {
         let new = (ReplicaId(replica_move.to), node);
-        match copies.iter_mut().find(|(id, _)| id.0 == replica_move.from) {
+        match replicas
+            .iter_mut()
+            .find(|(id, _)| id.0 == replica_move.from)
+        {
             Some(old) => *old = new,
-            None => copies.push(new),
+            None => replicas.push(new),
         }
     }
-    copies
+    replicas
 }
 
 async fn finish_move(router: &Router, replica_move: &Move, cancelled: bool) {
@@ -366,9 +375,9 @@ async fn finish_move(router: &Router, replica_move: &Move, cancelled: bool) {
         was_cancelled: replica_move.cancelled,
     };
     let command = command::Command::FinishMove(finish);
-    let finished = router.propose(ShardId::META, command, META_TIMEOUT);
+    let proposal = router.propose(ShardId::META, command, META_TIMEOUT);
     // On failure, the move remains in the meta shard and the next round finishes it.
-    if finished.await.is_err() {
+    if proposal.await.is_err() {
         return;
     }
     let (shard, from, to) = (
@@ -385,13 +394,13 @@ async fn finish_move(router: &Router, replica_move: &Move, cancelled: bool) {
 }
 
 /// Transfers leadership to a replica that remains in the shard.
-async fn transfer_leadership(router: &Router, replica: &Replica, copies: &[(ReplicaId, NodeId)]) {
+async fn transfer_leadership(router: &Router, replica: &Replica, replicas: &[(ReplicaId, NodeId)]) {
     let shard = replica.shard();
     let is_eligible = |(id, node): &&(ReplicaId, NodeId)| {
         let may_lead = router.replicas.peer_health.can_lead(*node);
         *id != replica.id() && may_lead && replica.can_transfer_to(*id)
     };
-    let Some((id, node)) = copies.iter().find(is_eligible) else {
+    let Some((id, node)) = replicas.iter().find(is_eligible) else {
         tracing::warn!(%shard, "the leader must be replaced, but no other replica can lead yet");
         return;
     };

@@ -19,7 +19,7 @@ use anyhow::{Context as _, bail};
 use roost_base::config::Config;
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_cluster::context::Placement;
 use roost_cluster::rocks::{Options, RocksStore, corruption};
 use roost_proto::storage::{IdentityFile, LocalReplica, NodeIdentity, ReplicaState};
@@ -29,8 +29,9 @@ use roost_state::storage::{Store, value};
 
 use super::identity;
 
-/// Maximum number of quarantined stores: the first one, plus any that became corrupt before its
-/// rebuild finished. Each may hold data that no other node has, so none is deleted to free a slot.
+/// Maximum number of quarantined stores: the original store, plus any replacements that became
+/// corrupt before the rebuild finished. Each may hold data that no other node has, so a store is
+/// never deleted to free a slot.
 const QUARANTINED_STORES_MAX: usize = 4;
 
 /// Opens the store in a data directory. Also returns the node's identity, if it has ever belonged
@@ -47,8 +48,11 @@ pub(crate) fn open(
     let identity_file = identity::read(&config.data_dir)?;
     let path = store_path(config);
     let options = store_options(config, open_files_max);
-    let opened = RocksStore::open(&path, &options);
-    let corruption_reason = opened.as_ref().err().and_then(|error| error.corruption());
+    let open_result = RocksStore::open(&path, &options);
+    let corruption_reason = open_result
+        .as_ref()
+        .err()
+        .and_then(|error| error.corruption());
     let store = match (&identity_file, corruption_reason) {
         (Some(identity_file), Some(reason)) => {
             if !identity_file.is_replaceable {
@@ -77,7 +81,7 @@ pub(crate) fn open(
             corruption::set_aside(&path, &quarantine)?;
             RocksStore::open(&path, &options)
         }
-        _ => opened,
+        _ => open_result,
     };
     let store: Arc<dyn Store> =
         Arc::new(store.with_context(|| format!("cannot open the store in {}", path.display()))?);
@@ -94,9 +98,9 @@ pub(crate) fn open(
     Ok((store, identity_file))
 }
 
-/// Marks the store as corrupt if `error` is corruption in the node's own rows, and returns whether
-/// it is. Replacing a replica cannot repair these rows, so every later start would fail. With the
-/// mark, the next start rebuilds the node.
+/// Marks the store as corrupt if `error` indicates corruption in the node's own rows, and returns
+/// whether it did so. Replacing a replica cannot repair these rows, so every later start would
+/// fail. With the mark, the next start rebuilds the node.
 pub(crate) fn mark_if_corrupt(config: &Config, error: &anyhow::Error) -> bool {
     let error = error.downcast_ref();
     let corruption = error.filter(|error| matches!(error, storage::Error::Corrupt { .. }));
@@ -137,55 +141,55 @@ fn quarantine_paths(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Returns the replicas that are placed on this node but missing from its disk, because they were
-/// in a previous store. A move names the store that may open its new replica. A move for a previous
-/// store may have been executed there, so its new replica is lost too.
+/// in a previous store. Each move specifies which store may open its new replica. If that is a
+/// previous store, the replica may already have been opened there, so it also counts as lost.
 pub(crate) fn find_lost_replicas(
-    me: NodeId,
+    node_id: NodeId,
     store_id: u64,
     placement: &Placement,
-    locals: &[LocalReplica],
+    local_rows: &[LocalReplica],
 ) -> Vec<LocalReplica> {
     // The bootstrap plan does not reflect later replacements. Only the meta shard's placement is
     // authoritative.
     if placement.epoch == 0 && !failpoints::on(Failpoint::IdReused) {
         return Vec::new();
     }
-    let placed = assigned_replicas(me, placement).map(|(shard, id)| (shard.0, id.0));
+    let assigned = assigned_replicas(node_id, placement).map(|(shard, id)| (shard.0, id.0));
     let incoming = placement.moves().iter();
     let incoming = incoming
         .filter(|replica_move| {
-            replica_move.node == me.to_string() && replica_move.store != store_id
+            replica_move.node == node_id.to_string() && replica_move.store != store_id
         })
         .map(|replica_move| (replica_move.shard, replica_move.to));
-    placed
+    assigned
         .chain(incoming)
-        .filter(|(_, id)| !locals.iter().any(|local| local.replica == *id))
-        .map(|(shard, id)| super::local_replicas::lost(shard, id))
+        .filter(|(_, id)| !local_rows.iter().any(|local| local.replica == *id))
+        .map(|(shard, id)| super::replica_records::lost(shard, id))
         .collect()
 }
 
 /// Describes the progress of the rebuild, or returns `None` if the node is not rebuilding.
 pub(crate) fn progress(
-    me: NodeId,
+    node_id: NodeId,
     placement: &Placement,
-    locals: &[LocalReplica],
+    local_rows: &[LocalReplica],
 ) -> Option<String> {
-    if placement.epoch == 0 && locals.is_empty() {
+    if placement.epoch == 0 && local_rows.is_empty() {
         return Some(
             "rebuilding: waiting for the meta shard to report which replicas were on this node"
                 .to_owned(),
         );
     }
     let is_lost = |id: ReplicaId| {
-        let mut lost_replicas = locals
+        let mut lost_replicas = local_rows
             .iter()
             .filter(|local| local.state() == ReplicaState::Lost);
         lost_replicas.any(|local| local.replica == id.0)
     };
-    let placed: Vec<_> = assigned_replicas(me, placement).collect();
-    let waiting = placed.iter().filter(|(_, id)| is_lost(*id)).count();
-    (waiting > 0).then(|| {
-        let (replaced, total) = (placed.len() - waiting, placed.len());
+    let assigned: Vec<_> = assigned_replicas(node_id, placement).collect();
+    let pending_count = assigned.iter().filter(|(_, id)| is_lost(*id)).count();
+    (pending_count > 0).then(|| {
+        let (replaced, total) = (assigned.len() - pending_count, assigned.len());
         format!("rebuilding: {replaced} of {total} replicas replaced")
     })
 }
@@ -196,7 +200,7 @@ pub(crate) fn has_quarantined_store(data_dir: &Path) -> bool {
 }
 
 /// Deletes the quarantined stores once they are no longer needed. Returns whether there were any.
-/// Blocks.
+/// This function blocks.
 ///
 /// # Errors
 /// Fails on I/O errors. Calling it again resumes the deletion.
@@ -213,13 +217,13 @@ pub(crate) fn delete_quarantined_stores(data_dir: &Path) -> io::Result<bool> {
 }
 
 fn assigned_replicas(
-    me: NodeId,
+    node_id: NodeId,
     placement: &Placement,
 ) -> impl Iterator<Item = (ShardId, ReplicaId)> {
     placement.all_shards().flat_map(move |shard| {
         let replicas = placement.replicas(shard).iter();
         replicas
-            .filter(move |(_, node)| *node == me)
+            .filter(move |(_, node)| *node == node_id)
             .map(move |(id, _)| (shard, *id))
     })
 }

@@ -14,7 +14,7 @@ use roost_state::storage::{Batch, Column};
 use tempfile::TempDir;
 
 use super::super::bootstrap::Bootstrap;
-use super::super::local_replicas;
+use super::super::replica_records;
 use super::{super as node, *};
 
 const SHARDS: u32 = 4;
@@ -39,7 +39,7 @@ fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Copies the data directory as a kill at this moment would leave it.
+/// Copies the data directory as it would be left if the process were killed now.
 fn crash_image(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     for name in read_files(dir).into_keys() {
@@ -63,9 +63,9 @@ fn token() -> AdminToken {
     AdminToken::from_random([7; 32])
 }
 
-fn plan(me: NodeId) -> Plan {
+fn plan(node_id: NodeId) -> Plan {
     let ids = [
-        me,
+        node_id,
         NodeId::from_random([1; 16]),
         NodeId::from_random([2; 16]),
     ];
@@ -95,20 +95,20 @@ fn start(config: &Config, plan: &Plan) -> (Arc<dyn Store>, Arc<Bootstrap>) {
     if value::get::<Plan>(&*store, &Key::Plan).unwrap().is_none() {
         bootstrap.adopt(plan.clone(), None, token()).unwrap();
     }
-    let (me, store_id) = (
+    let (node_id, store_id) = (
         bootstrap.context.node_id,
         bootstrap.context.sync_counts.at_open().store,
     );
-    let locals = local_replicas::all(&*store).unwrap();
-    let lost = find_lost_replicas(me, store_id, &placement(plan), &locals);
-    local_replicas::write(&*store, &lost).unwrap();
+    let local_rows = replica_records::all(&*store).unwrap();
+    let lost = find_lost_replicas(node_id, store_id, &placement(plan), &local_rows);
+    replica_records::write(&*store, &lost).unwrap();
     (store, bootstrap)
 }
 
 /// A bootstrapped node with a corrupt store.
 struct CorruptNode {
     dir: TempDir,
-    me: NodeId,
+    node_id: NodeId,
     store_id: u64,
     plan: Plan,
     files: BTreeMap<PathBuf, Vec<u8>>,
@@ -121,18 +121,18 @@ impl CorruptNode {
         let (store, identity_file) = open(&config, OPEN_FILES_MAX).unwrap();
         let bootstrap =
             node::open(&config, "test", Arc::clone(&store), identity_file, None).unwrap();
-        let (me, store_id) = (
+        let (node_id, store_id) = (
             bootstrap.context.node_id,
             bootstrap.context.sync_counts.at_open().store,
         );
-        let plan = plan(me);
+        let plan = plan(node_id);
         bootstrap.adopt(plan.clone(), None, token()).unwrap();
         let mut batch = Batch::default();
         batch.put(Column::State, "what only this node may have", "state");
         store.write(batch).unwrap();
         store.sync().unwrap();
         assert_eq!(
-            local_replicas::all(&*store).unwrap().len() as u32,
+            replica_records::all(&*store).unwrap().len() as u32,
             SHARDS + 1
         );
         drop((store, bootstrap));
@@ -141,7 +141,7 @@ impl CorruptNode {
         let files = read_files(&path);
         Self {
             dir,
-            me,
+            node_id,
             store_id,
             plan,
             files,
@@ -153,15 +153,15 @@ impl CorruptNode {
     fn check(&self, data_dir: &Path, label: &str) {
         let config = config(data_dir);
         let (store, bootstrap) = start(&config, &self.plan);
-        assert_eq!(bootstrap.context.node_id, self.me, "{label}");
+        assert_eq!(bootstrap.context.node_id, self.node_id, "{label}");
         assert_ne!(
             bootstrap.context.sync_counts.at_open().store,
             self.store_id,
             "{label}"
         );
-        let locals = local_replicas::all(&*store).unwrap();
-        assert_eq!(locals.len() as u32, SHARDS + 1, "{label}");
-        for local in &locals {
+        let local_rows = replica_records::all(&*store).unwrap();
+        assert_eq!(local_rows.len() as u32, SHARDS + 1, "{label}");
+        for local in &local_rows {
             assert_eq!(local.state(), ReplicaState::Lost, "{label}: {local:?}");
         }
         let quarantine = read_files(&data_dir.join(QUARANTINE_DIR));
@@ -173,19 +173,20 @@ impl CorruptNode {
 }
 
 /// After a crash at any point between the corruption and the new store's first rows, the next start
-/// has the same result as an uninterrupted one: same node id, new store, all replicas lost, old
-/// store complete. The node starts twice from a copy of the data directory taken after each step.
+/// has the same result as an uninterrupted start: the node keeps its id, has a new store, marks all
+/// replicas as lost, and leaves the old store complete. The test copies the data directory after
+/// each step, and starts the node twice from each copy.
 #[test]
 fn quarantine_survives_crash_at_any_step() {
-    let corrupt = CorruptNode::new();
+    let corrupt_node = CorruptNode::new();
     let images: Rc<RefCell<Vec<(&str, TempDir)>>> = Rc::default();
     images
         .borrow_mut()
-        .push(("before", crash_image(corrupt.dir.path())));
-    let (captured, dir) = (Rc::clone(&images), corrupt.dir.path().to_owned());
-    let watcher = move |step| captured.borrow_mut().push((step, crash_image(&dir)));
-    let config = config(corrupt.dir.path());
-    let node = crash_points::watch(watcher, || start(&config, &corrupt.plan));
+        .push(("before", crash_image(corrupt_node.dir.path())));
+    let (captured_images, dir) = (Rc::clone(&images), corrupt_node.dir.path().to_owned());
+    let watcher = move |step| captured_images.borrow_mut().push((step, crash_image(&dir)));
+    let config = config(corrupt_node.dir.path());
+    let node = crash_points::watch(watcher, || start(&config, &corrupt_node.plan));
     drop(node);
     let images = images.take();
     let steps: Vec<&str> = images.iter().map(|(step, _)| *step).collect();
@@ -199,16 +200,16 @@ fn quarantine_survives_crash_at_any_step() {
         assert!(steps.contains(&step), "{step} is not among {steps:?}");
     }
     for (step, image) in &images {
-        corrupt.check(image.path(), step);
-        corrupt.check(image.path(), &format!("{step}, second start"));
+        corrupt_node.check(image.path(), step);
+        corrupt_node.check(image.path(), &format!("{step}, second start"));
     }
-    corrupt.check(corrupt.dir.path(), "undisturbed");
+    corrupt_node.check(corrupt_node.dir.path(), "undisturbed");
 }
 
-/// A corrupt store is quarantined only if other nodes can replace it, based on the current cluster
-/// rather than (as it once was) the replica count at creation. The only node of a cluster fails to
-/// start with a corrupt store. After a repair, the cluster grows, and the next corrupt store is
-/// quarantined.
+/// A corrupt store is quarantined only if other nodes can replace its replicas. Regression test:
+/// the decision was based on the replica count at cluster creation instead of the current cluster.
+/// A single-node cluster fails to start with a corrupt store. After the store is repaired and the
+/// cluster has grown, the next corrupt store is quarantined.
 #[tokio::test]
 async fn corrupt_store_is_quarantined_only_if_replaceable() {
     let dir = tempfile::tempdir().unwrap();
@@ -218,12 +219,18 @@ async fn corrupt_store_is_quarantined_only_if_replaceable() {
         node::open(&config, "test", store, identity_file, None).unwrap()
     };
     let bootstrap = start();
-    let me = bootstrap.context.node_id;
-    let grown = plan(me);
-    let records = grown.nodes.iter().filter(|node| node.id == me.to_string());
-    let hash = grown.admin_token_hash.clone();
-    let alone = placement::plan("c".to_owned(), records.cloned().collect(), SHARDS, 3, hash);
-    bootstrap.adopt(alone.unwrap(), None, token()).unwrap();
+    let node_id = bootstrap.context.node_id;
+    let three_node_plan = plan(node_id);
+    let records = three_node_plan
+        .nodes
+        .iter()
+        .filter(|node| node.id == node_id.to_string());
+    let hash = three_node_plan.admin_token_hash.clone();
+    let single_node_plan =
+        placement::plan("c".to_owned(), records.cloned().collect(), SHARDS, 3, hash);
+    bootstrap
+        .adopt(single_node_plan.unwrap(), None, token())
+        .unwrap();
     drop(bootstrap);
     corruption::mark_corrupt(&store_path(&config), "for a test");
     let error = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
@@ -233,7 +240,7 @@ async fn corrupt_store_is_quarantined_only_if_replaceable() {
     let bootstrap = start();
     let state = ClusterState {
         epoch: 1,
-        ..placement::initial_state(&grown)
+        ..placement::initial_state(&three_node_plan)
     };
     bootstrap.context.update_placement(&state).unwrap();
     let becomes_replaceable = async {
@@ -251,23 +258,24 @@ async fn corrupt_store_is_quarantined_only_if_replaceable() {
     assert!(has_quarantined_store(dir.path()));
 }
 
-/// A crash while deleting the old store does not bring back any of its data. The quarantined store
-/// loses one file at a time; after each, the node starts and deletes the rest.
+/// A crash while deleting the old store does not bring back any of its data. The test removes the
+/// quarantined store's files one at a time. After each removal, the node starts from a copy and
+/// deletes the remaining files.
 #[test]
 fn old_store_deletion_resumes_after_crash() {
-    let corrupt = CorruptNode::new();
-    let config = config(corrupt.dir.path());
-    drop(start(&config, &corrupt.plan));
-    let quarantine = corrupt.dir.path().join(QUARANTINE_DIR);
-    for name in corrupt.files.keys() {
+    let corrupt_node = CorruptNode::new();
+    let config = config(corrupt_node.dir.path());
+    drop(start(&config, &corrupt_node.plan));
+    let quarantine = corrupt_node.dir.path().join(QUARANTINE_DIR);
+    for name in corrupt_node.files.keys() {
         fs::remove_file(quarantine.join(name)).unwrap();
-        let image = crash_image(corrupt.dir.path());
+        let image = crash_image(corrupt_node.dir.path());
         let config = self::config(image.path());
-        let (store, bootstrap) = start(&config, &corrupt.plan);
-        assert_eq!(bootstrap.context.node_id, corrupt.me);
-        let locals = local_replicas::all(&*store).unwrap();
+        let (store, bootstrap) = start(&config, &corrupt_node.plan);
+        assert_eq!(bootstrap.context.node_id, corrupt_node.node_id);
+        let local_rows = replica_records::all(&*store).unwrap();
         assert!(
-            locals
+            local_rows
                 .iter()
                 .all(|local| local.state() == ReplicaState::Lost)
         );
@@ -281,18 +289,18 @@ fn old_store_deletion_resumes_after_crash() {
 /// and changes nothing.
 #[test]
 fn store_corrupted_during_rebuild_is_also_quarantined() {
-    let corrupt = CorruptNode::new();
-    let config = config(corrupt.dir.path());
+    let corrupt_node = CorruptNode::new();
+    let config = config(corrupt_node.dir.path());
     let path = store_path(&config);
     let mut stores = Vec::new();
-    for quarantine in quarantine_paths(corrupt.dir.path()) {
+    for quarantine in quarantine_paths(corrupt_node.dir.path()) {
         stores.push((quarantine, read_files(&path)));
-        let (store, bootstrap) = start(&config, &corrupt.plan);
-        assert_eq!(bootstrap.context.node_id, corrupt.me);
-        let locals = local_replicas::all(&*store).unwrap();
-        assert_eq!(locals.len() as u32, SHARDS + 1);
+        let (store, bootstrap) = start(&config, &corrupt_node.plan);
+        assert_eq!(bootstrap.context.node_id, corrupt_node.node_id);
+        let local_rows = replica_records::all(&*store).unwrap();
+        assert_eq!(local_rows.len() as u32, SHARDS + 1);
         assert!(
-            locals
+            local_rows
                 .iter()
                 .all(|local| local.state() == ReplicaState::Lost)
         );
@@ -307,16 +315,16 @@ fn store_corrupted_during_rebuild_is_also_quarantined() {
         corruption::mark_corrupt(&path, "again");
     }
     assert_eq!(stores.len(), QUARANTINED_STORES_MAX);
-    let before = read_files(corrupt.dir.path());
+    let before = read_files(corrupt_node.dir.path());
     for _ in 0..2 {
         let error = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
         assert!(
             error.contains("4 stores are already quarantined"),
             "{error}"
         );
-        assert!(read_files(corrupt.dir.path()) == before);
+        assert!(read_files(corrupt_node.dir.path()) == before);
     }
-    assert!(delete_quarantined_stores(corrupt.dir.path()).unwrap());
-    assert!(!has_quarantined_store(corrupt.dir.path()));
-    drop(start(&config, &corrupt.plan));
+    assert!(delete_quarantined_stores(corrupt_node.dir.path()).unwrap());
+    assert!(!has_quarantined_store(corrupt_node.dir.path()));
+    drop(start(&config, &corrupt_node.plan));
 }

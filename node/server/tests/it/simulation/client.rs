@@ -24,8 +24,8 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Account {
     pub(super) device: Device,
     pub(super) key: [u8; 32],
-    /// Whether its senders watch receipts and query missed ones. Otherwise, they rely on the
-    /// attached session's receipts.
+    /// Whether the device's senders watch receipts and query any that they missed. Otherwise, they
+    /// rely on the attached session's receipts.
     pub(super) watches_receipts: bool,
 }
 
@@ -57,8 +57,8 @@ pub(super) async fn connect(
         key: account.key.to_vec().into(),
         ..hello
     }));
-    let first = timeout(WELCOME_TIMEOUT, conn.next_frame()).await.ok()??;
-    match first {
+    let first_frame = timeout(WELCOME_TIMEOUT, conn.next_frame()).await.ok()??;
+    match first_frame {
         server_frame::Frame::Welcome(welcome) => Some((conn, welcome)),
         server_frame::Frame::Goodbye(goodbye) => {
             let error = goodbye.error.unwrap_or_default();
@@ -95,7 +95,7 @@ impl ClientConnection {
     }
 }
 
-/// Converts a cursor to the form used in histories.
+/// Converts a cursor to the message ref used in histories.
 pub(super) fn to_message_ref(cursor: Cursor) -> MessageRef {
     MessageRef {
         incarnation: cursor.incarnation,

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use roost_base::config::Config;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_cluster::blobs::Blobs;
 use roost_cluster::context::{Health, JoinRequests, NodeContext, Placement, WallClock};
-use roost_cluster::peer::memory::Network;
+use roost_cluster::peer::simulated_network::Network;
 use roost_cluster::peer::{LinkLimits, SyncCounts};
 use roost_cluster::raft::LogRetention;
 use roost_cluster::replica::{Replica, Replicas};
@@ -72,7 +72,7 @@ struct Node {
     disk: MemoryStore,
     /// Changes when the disk is replaced.
     store_id: u64,
-    /// Offset of its wall clock from the virtual clock.
+    /// Offset of the node's wall clock from the virtual clock.
     offset_ms: Arc<AtomicI64>,
     running: Option<RunningNode>,
 }
@@ -132,12 +132,12 @@ impl Cluster {
         let join = JoinNode {
             node: Some(record(id)),
         };
-        // Rejected until the plan is recorded.
+        // Retry, because the join is rejected until the meta shard has recorded the plan.
         loop {
             let command = command::Command::JoinNode(join.clone());
-            let joined = router.propose(ShardId::META, command, JOIN_TIMEOUT).await;
-            let joined = joined.expect("no faults have been injected yet");
-            if let Some(outcome::Outcome::Done(_)) = joined.outcome {
+            let response = router.propose(ShardId::META, command, JOIN_TIMEOUT).await;
+            let response = response.expect("no faults have been injected yet");
+            if let Some(outcome::Outcome::Done(_)) = response.outcome {
                 break;
             }
             tokio::time::sleep(JOIN_RETRY_DELAY).await;
@@ -160,13 +160,13 @@ impl Cluster {
     /// Returns a command that moves the shard's replica at index `replica` to a node that has none.
     pub(super) fn plan_move(&self, shard: ShardId, replica: usize) -> Option<StartMove> {
         let placement = self.latest_placement();
-        let placed = placement.replicas(shard);
+        let assigned_replicas = placement.replicas(shard);
         let nodes = self.nodes.borrow();
-        let is_free = |node: &&Node| placed.iter().all(|(_, host)| *host != node.id);
+        let is_free = |node: &&Node| assigned_replicas.iter().all(|(_, host)| *host != node.id);
         let target = nodes.iter().find(is_free)?;
         Some(StartMove {
             shard: shard.0,
-            from: placed.get(replica)?.0.0,
+            from: assigned_replicas.get(replica)?.0.0,
             node: target.id.to_string(),
             reason: "for a test".to_owned(),
             store: target.store_id,
@@ -176,8 +176,8 @@ impl Cluster {
     /// Whether `replica` is in the shard's placement.
     pub(super) fn is_placed(&self, shard: ShardId, replica: u64) -> bool {
         let placement = self.latest_placement();
-        let mut placed = placement.replicas(shard).iter();
-        placed.any(|(id, _)| id.0 == replica)
+        let mut assigned_replicas = placement.replicas(shard).iter();
+        assigned_replicas.any(|(id, _)| id.0 == replica)
     }
 
     /// Returns a node's disk as it is right after bootstrap.
@@ -288,7 +288,7 @@ impl Cluster {
             .get(shard)
             .expect("every node has a replica");
         let (view, mut batch) = (replica.view(), roost_state::storage::Batch::default());
-        batch.put_row(&Key::Block(view.home(), user, user), &());
+        batch.put_row(&Key::Block(view.prefix(), user, user), &());
         view.store().write(batch).expect("the store is healthy");
         replica
     }
@@ -310,8 +310,8 @@ impl Cluster {
         node.disk.skip_syncs(self.skip_syncs.get());
         self.network.crash(node.id);
         shutdown.cancel();
-        // Unlike a process, tasks cannot be killed: they run on without disk or network until they
-        // notice.
+        // Unlike a process, tasks cannot be killed. They keep running without disk or network
+        // access until they notice the shutdown.
         tokio::spawn(async move {
             for replica in core.replicas.all() {
                 core.replicas.close(replica.shard()).await;
@@ -339,7 +339,7 @@ impl Cluster {
     }
 
     async fn build(&self, index: usize) -> RunningNode {
-        let (id, disk, store_id, wall) = {
+        let (id, disk, store_id, wall_clock) = {
             let nodes = self.nodes.borrow();
             let node = &nodes[index];
             (
@@ -374,7 +374,7 @@ impl Cluster {
             syncer,
             sync_counts: Arc::new(sync_counts.expect("this row is never corrupted")),
             blobs: Arc::new(Blobs::new("/nonexistent/media".into())),
-            wall_clock: wall,
+            wall_clock,
             health: Health::default(),
             join_requests: JoinRequests::default(),
             metrics: None,
@@ -501,28 +501,29 @@ impl Cluster {
         let mut comparison = ReplicaComparison::default();
         for (shard, replicas) in shards {
             let applied = |replica: &Arc<Replica>| replica.group().state().current().last_applied;
-            let same = |pair: &[Arc<Replica>]| applied(&pair[0]) == applied(&pair[1]);
-            if replicas.len() != NODES || !replicas.windows(2).all(same) {
+            let has_same_applied = |pair: &[Arc<Replica>]| applied(&pair[0]) == applied(&pair[1]);
+            if replicas.len() != NODES || !replicas.windows(2).all(has_same_applied) {
                 comparison.lagging.push(shard);
                 continue;
             }
-            // This finds corrupt rows that no client reads anymore. The node then replaces the
-            // replica.
+            // Reading all rows also finds corrupt rows that no client reads anymore. The node then
+            // replaces the replica.
             let state = |replica: &Arc<Replica>| {
                 let rows = replica_equality::rows(&replica.view());
                 rows.map_err(|error| replica.handle_read_error(error)).ok()
             };
-            let states: Vec<_> = replicas.iter().map(state).collect();
-            let equal =
+            let replica_rows: Vec<_> = replicas.iter().map(state).collect();
+            let has_equal_rows =
                 |pair: &[Option<replica_equality::Rows>]| pair[0].is_some() && pair[0] == pair[1];
-            if !states.windows(2).all(equal) {
+            if !replica_rows.windows(2).all(has_equal_rows) {
                 comparison.diverged.push(shard);
             }
         }
         comparison
     }
 
-    /// Returns the facts on which two shards disagree. The replicas of each shard must be equal.
+    /// Returns the facts on which two shards disagree. Requires the replicas of each shard to be
+    /// identical.
     pub(super) fn disagreements(&self) -> Vec<String> {
         let routers: Vec<_> = (0..self.size())
             .filter_map(|index| self.router(index))
@@ -531,11 +532,11 @@ impl Cluster {
         let views: Vec<_> = (0..SHARDS)
             .map(ShardId)
             .filter_map(view)
-            .map(|it| it.view())
+            .map(|replica| replica.view())
             .collect();
         let shards = views
             .iter()
-            .map(|view| (view.store().as_ref() as _, view.home()));
+            .map(|view| (view.store().as_ref() as _, view.prefix()));
         shard_agreement::disagreements(&shards.collect::<Vec<_>>())
     }
 
@@ -555,13 +556,13 @@ impl Cluster {
 pub(super) struct ReplicaComparison {
     /// Shards whose replicas have not all applied the same entries yet.
     pub(super) lagging: Vec<ShardId>,
-    /// Shards whose replicas have applied the same entries but hold different states.
+    /// Shards whose replicas have applied the same entries but hold different data.
     pub(super) diverged: Vec<ShardId>,
 }
 
-/// Returns a range that covers all keys of a column.
+/// Returns a range that covers all keys of a column family.
 fn all_keys() -> std::ops::Range<bytes::Bytes> {
-    // Replica ids and kinds are small numbers, so every key sorts below this end.
+    // Replica ids and kinds are small numbers, so every key sorts below this upper bound.
     bytes::Bytes::new()..bytes::Bytes::from_static(&[u8::MAX; 9])
 }
 

@@ -1,9 +1,9 @@
-//! Replicas whose states diverge even though all their rows have valid checksums.
+//! Tests replicas whose data diverges even though all their rows have valid checksums.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use tokio::time::sleep;
 
 use super::cluster::NODES;
@@ -12,9 +12,10 @@ use super::{plan, run};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-/// A replica that differs from two equal ones is replaced, whether leader or follower, and no other
-/// replica is. If all three differ, none is replaced. One replica in each of three shards gets an
-/// injected row, and every replica of the last shard gets a different one.
+/// A replica that differs from two identical replicas is replaced, whether it is the leader or a
+/// follower, and no other replica is replaced. If all three differ, none is replaced. The test
+/// injects a row into one replica of each of three shards, and a different row into every replica
+/// of the last shard.
 #[test]
 fn only_replica_diverging_from_majority_is_replaced() {
     run::runtime().block_on(async {

@@ -12,7 +12,7 @@ use roost_state::storage::{Batch, Column, Error, Op, PurgeStats, Read, Rows, Sto
 /// Wraps a node's disk. Each start of the node creates a new wrapper around the same disk.
 pub(super) struct InstrumentedStore {
     pub(super) disk: MemoryStore,
-    /// Total across all nodes.
+    /// Total number of truncations across all nodes.
     pub(super) truncations: Arc<AtomicU64>,
 }
 

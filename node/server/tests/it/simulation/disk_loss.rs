@@ -27,15 +27,15 @@ fn wiped_node_regains_replicas_within_seconds() {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let bootstrapped = timeout(BOOTSTRAP_TIMEOUT, wait_until_healthy()).await;
-        bootstrapped.expect("a new cluster becomes healthy");
+        let bootstrap_result = timeout(BOOTSTRAP_TIMEOUT, wait_until_healthy()).await;
+        bootstrap_result.expect("a new cluster becomes healthy");
         for number in 0..NODES {
             cluster.crash(number, 0);
             cluster.wipe(number);
             cluster.power_on(number).await;
-            let rebuilt = timeout(REBUILD_TIMEOUT, wait_until_healthy()).await;
+            let rebuild_result = timeout(REBUILD_TIMEOUT, wait_until_healthy()).await;
             assert!(
-                rebuilt.is_ok(),
+                rebuild_result.is_ok(),
                 "node {number}: {:?}",
                 cluster.health_problems()
             );

@@ -11,12 +11,12 @@ use super::{plan, run};
 
 /// Number of messages per writer.
 const MESSAGES: usize = 40;
-/// Amount by which each crash is delayed beyond the previous one.
+/// Amount by which the delay between a message and the crash grows with each crash.
 const DELAY_STEP: Duration = Duration::from_millis(2);
 /// Number of steps after which the delay wraps around. By then, the last member has acknowledged
 /// the message if no node is down.
 const DELAY_STEPS: u32 = 30;
-/// Time that a crashed node stays down while others take over.
+/// Time that a crashed node stays down while other nodes take over.
 const DOWNTIME: Duration = Duration::from_millis(800);
 
 /// Every member receives every message once and in the same order, whichever leader crashes during
@@ -30,8 +30,8 @@ fn fan_out_survives_leader_crash_at_each_step() {
         let (shards, kills) = (workload.shards(), Cell::new(0));
         let kill_leaders = async {
             for shard in shards.iter().cycle() {
-                let sent = workload.sent.get();
-                while workload.sent.get() == sent {
+                let sent = workload.sent_count.get();
+                while workload.sent_count.get() == sent {
                     sleep(Duration::from_millis(1)).await;
                 }
                 sleep(DELAY_STEP * (kills.get() % DELAY_STEPS)).await;

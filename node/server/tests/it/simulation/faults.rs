@@ -1,15 +1,16 @@
 //! Fault injection: power losses, partitions, link resets, a wiped disk, bit flips and clock skew.
 //! Faults mostly occur one at a time, but sometimes overlap.
 //!
-//! For each seed, one node has the bad disk. All corruption happens there, so that a majority of
-//! every shard stays intact. At most one clock at a time exceeds the allowed skew.
+//! For each seed, one node is chosen to have a faulty disk. All corruption happens on that disk, so
+//! that a majority of every shard's replicas stays intact. At most one clock at a time exceeds the
+//! allowed skew.
 
 use std::time::Duration;
 
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::storage::{CancelMove, command, outcome};
 use tokio::time::sleep;
 
@@ -17,7 +18,7 @@ use super::cluster::{NODES, SHARDS};
 use super::run::FaultBias;
 use super::scenario::Scenario;
 
-const FAULTS: usize = 12;
+const FAULT_COUNT: usize = 12;
 /// Minimum number of crashes. Faults continue until it is reached.
 const CRASHES_MIN: u64 = 6;
 /// Fraction of faults that follow the plan's bias, if it has one.
@@ -32,7 +33,7 @@ const CLOCK_SKEWS_MS: [i64; 4] = [600_000, 315_360_000_000, 315_360_000_000, -31
 /// Injects all faults, and leaves the cluster running and connected.
 pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
     let mut injector = FaultInjector {
-        bad_disk: rng.random_range(0..NODES),
+        faulty_disk_node: rng.random_range(0..NODES),
         scenario,
         crashes: 0,
     };
@@ -46,7 +47,7 @@ pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
         .network
         .corrupt_snapshots(CHUNK_CORRUPTION_PROBABILITY);
     for count in 0.. {
-        if count >= FAULTS && injector.crashes >= CRASHES_MIN {
+        if count >= FAULT_COUNT && injector.crashes >= CRASHES_MIN {
             break;
         }
         sleep(Duration::from_millis(rng.random_range(200..1_800))).await;
@@ -78,7 +79,7 @@ pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
 
 struct FaultInjector<'a> {
     scenario: &'a Scenario,
-    bad_disk: usize,
+    faulty_disk_node: usize,
     crashes: u64,
 }
 
@@ -135,19 +136,19 @@ impl FaultInjector<'_> {
     }
 
     /// Isolates one node until the other two elect a leader. One of those two then restarts, and
-    /// can reach only the first node.
+    /// can reach only the previously isolated node.
     async fn restart_between_leaders(&mut self, rng: &mut StdRng) {
         let network = &self.scenario.cluster.network;
-        let [former, voter, leader] = self.shuffled_nodes(rng);
+        let [former_leader, voter, leader] = self.shuffled_nodes(rng);
         let isolate = |node: usize| {
             for other in (0..NODES).filter(|other| *other != node) {
                 let cluster = &self.scenario.cluster;
                 network.partition(cluster.id(node), cluster.id(other));
             }
         };
-        self.record_fault(format!("{former} is isolated"));
+        self.record_fault(format!("{former_leader} is isolated"));
         self.scenario.count_event("cut");
-        isolate(former);
+        isolate(former_leader);
         sleep(Duration::from_millis(rng.random_range(1_500..3_000))).await;
         self.crash(rng, voter);
         network.heal();
@@ -160,24 +161,24 @@ impl FaultInjector<'_> {
     }
 
     /// Keeps one node down while messages are accepted. Another node then loses its disk, and for a
-    /// while only these two are running.
+    /// while only the stale node and the wiped node are running.
     async fn wipe_with_stale_peer(&mut self, rng: &mut StdRng) {
         if !self.scenario.cluster.is_healthy() {
             return self.crash_one(rng).await;
         }
         let mut nodes = self.shuffled_nodes(rng);
-        let bad = nodes.iter().position(|node| *node == self.bad_disk);
-        nodes.swap(0, bad.unwrap_or(0));
-        let [bad, stale, leader] = nodes;
-        self.crash(rng, stale);
+        let faulty_node = nodes.iter().position(|node| *node == self.faulty_disk_node);
+        nodes.swap(0, faulty_node.unwrap_or(0));
+        let [faulty_node, stale_node, leader] = nodes;
+        self.crash(rng, stale_node);
         sleep(Duration::from_millis(rng.random_range(1_000..2_000))).await;
         self.crash(rng, leader);
-        self.crash(rng, bad);
-        self.record_fault(format!("{bad} loses its disk"));
+        self.crash(rng, faulty_node);
+        self.record_fault(format!("{faulty_node} loses its disk"));
         self.scenario.count_event("wiped disk");
-        self.scenario.cluster.wipe(bad);
-        self.restart(stale).await;
-        self.restart(bad).await;
+        self.scenario.cluster.wipe(faulty_node);
+        self.restart(stale_node).await;
+        self.restart(faulty_node).await;
         sleep(Duration::from_millis(rng.random_range(1_500..3_000))).await;
         self.restart(leader).await;
     }
@@ -197,8 +198,8 @@ impl FaultInjector<'_> {
         };
         self.record_fault(format!("{start:?}"));
         let command = command::Command::StartMove(start);
-        let started = router.propose(ShardId::META, command, MOVE_TIMEOUT).await;
-        let Ok(Some(outcome::Outcome::Move(started))) = started.map(|outcome| outcome.outcome)
+        let new_move = router.propose(ShardId::META, command, MOVE_TIMEOUT).await;
+        let Ok(Some(outcome::Outcome::Move(new_move))) = new_move.map(|outcome| outcome.outcome)
         else {
             return;
         };
@@ -210,16 +211,16 @@ impl FaultInjector<'_> {
             self.restart(node).await;
         }
         if rng.random_bool(0.2) {
-            self.record_fault(format!("the move to replica {} is cancelled", started.to));
+            self.record_fault(format!("the move to replica {} is cancelled", new_move.to));
             let command = command::Command::CancelMove(CancelMove {
                 shard: shard.0,
-                to: started.to,
+                to: new_move.to,
             });
             // On failure, the move may continue, which is fine for this test.
             let _ = router.propose(ShardId::META, command, MOVE_TIMEOUT).await;
         }
         sleep(Duration::from_millis(rng.random_range(500..4_000))).await;
-        if cluster.is_placed(shard, started.to) {
+        if cluster.is_placed(shard, new_move.to) {
             self.scenario.count_event("moved replica");
         }
     }
@@ -254,12 +255,12 @@ impl FaultInjector<'_> {
         cluster.shift_clock(node, -by_ms);
     }
 
-    /// Replaces the bad disk with an empty one.
+    /// Replaces the faulty disk with an empty one.
     async fn wipe(&mut self, rng: &mut StdRng) {
         if !self.scenario.cluster.is_healthy() {
             return;
         }
-        let node = self.bad_disk;
+        let node = self.faulty_disk_node;
         self.crash(rng, node);
         self.record_fault(format!("{node} loses its disk"));
         self.scenario.count_event("wiped disk");
@@ -268,16 +269,19 @@ impl FaultInjector<'_> {
         self.restart(node).await;
     }
 
-    /// Flips a bit in a queue entry on the bad disk.
+    /// Flips a bit in a queue entry on the faulty disk.
     fn flip_bit(&self, rng: &mut StdRng) {
-        let keys = self.scenario.cluster.entry_keys(self.bad_disk);
+        let keys = self.scenario.cluster.entry_keys(self.faulty_disk_node);
         if keys.is_empty() {
             return;
         }
         let key = &keys[rng.random_range(0..keys.len())];
-        self.record_fault(format!("a bit flips on the disk of {}", self.bad_disk));
+        self.record_fault(format!(
+            "a bit flips on the disk of {}",
+            self.faulty_disk_node
+        ));
         self.scenario.count_event("flipped row");
-        self.scenario.cluster.flip_bit(self.bad_disk, key);
+        self.scenario.cluster.flip_bit(self.faulty_disk_node, key);
     }
 
     fn crash(&mut self, rng: &mut StdRng, node: usize) {

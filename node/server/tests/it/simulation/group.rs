@@ -1,5 +1,5 @@
-//! A group workload under the same faults as everything else: three users write to the group while
-//! a fourth repeatedly joins and leaves.
+//! A group workload that runs under the same faults as the other clients: three users write to the
+//! group while a fourth repeatedly joins and leaves.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use rand::Rng as _;
 use rand::rngs::StdRng;
-use roost_base::types::{ShardId, UserId};
+use roost_base::ids::{ShardId, UserId};
 use roost_chaos_tests::checker::group::{Group, Log};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{ChangeGroup, GroupEdit, command};
@@ -29,8 +29,8 @@ pub(super) const MEMBERS: [&str; 4] = [
     "+4915100000014",
 ];
 const GROUP: &str = "group.simulated";
-/// Body of the final message from each of the first two writers. One would not be enough, because
-/// users do not receive their own messages.
+/// Body of the final message from each of the first two writers. A single marker would not be
+/// enough, because users do not receive their own messages.
 const END_MARKER: &[u8] = b"end";
 /// Timeout after which a group change is retried.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,13 +44,13 @@ pub(super) struct GroupWorkload<'a> {
     scenario: &'a Scenario,
     members: Vec<Account>,
     group: Group,
-    /// Number of writers with messages left to send, plus the guest while still joining and
+    /// Number of writers with messages left to send, plus one while the guest is still joining and
     /// leaving.
-    active: Cell<usize>,
+    active_count: Cell<usize>,
     /// Number of messages that each writer sends.
     messages_per_writer: usize,
     /// Number of messages sent so far, including resends.
-    pub(super) sent: Cell<usize>,
+    pub(super) sent_count: Cell<usize>,
 }
 
 impl<'a> GroupWorkload<'a> {
@@ -60,7 +60,7 @@ impl<'a> GroupWorkload<'a> {
         let users = MEMBERS.map(str::to_owned);
         let workload = Self {
             scenario,
-            active: Cell::new(members.len()),
+            active_count: Cell::new(members.len()),
             members,
             group: Group {
                 address: GROUP.to_owned(),
@@ -68,7 +68,7 @@ impl<'a> GroupWorkload<'a> {
                 guest: users[3].clone(),
             },
             messages_per_writer: messages,
-            sent: Cell::new(0),
+            sent_count: Cell::new(0),
         };
         let create = Action::Create(GroupEdit {
             name: "simulated".to_owned(),
@@ -99,7 +99,7 @@ impl<'a> GroupWorkload<'a> {
         let mut sent = BTreeMap::new();
         let mut logs = Vec::new();
         for participant in members {
-            sent.extend(participant.sent);
+            sent.extend(participant.accepted_ids);
             logs.push(participant.log);
         }
         let guest = logs.pop().expect("the guest is last");
@@ -129,7 +129,7 @@ impl<'a> GroupWorkload<'a> {
             account,
             rng: self.scenario.rng(3, number),
             log: Log::default(),
-            sent: BTreeMap::new(),
+            accepted_ids: BTreeMap::new(),
             cursor: None,
             remaining: if is_writer {
                 self.messages_per_writer
@@ -138,7 +138,7 @@ impl<'a> GroupWorkload<'a> {
             },
             pending: None,
             must_send_end: number < 2,
-            ends_awaited: if number < 2 { 1 } else { 2 },
+            pending_end_markers: if number < 2 { 1 } else { 2 },
         };
         while !participant.is_done() && !self.scenario.is_past_deadline() {
             participant.run_session().await;
@@ -148,11 +148,11 @@ impl<'a> GroupWorkload<'a> {
         participant
     }
 
-    /// Repeatedly adds and removes the guest while the others are writing. The guest ends up as a
+    /// Repeatedly adds and removes the guest while the writers are sending. The guest ends up as a
     /// member.
     async fn toggle_guest(&self) {
         let (mut rng, mut is_member) = (self.scenario.rng(4, 0), false);
-        while !self.scenario.is_past_deadline() && (self.active.get() > 1 || !is_member) {
+        while !self.scenario.is_past_deadline() && (self.active_count.get() > 1 || !is_member) {
             is_member = !is_member;
             let guest = vec![self.group.guest.clone()];
             let (add, remove) = if is_member {
@@ -174,7 +174,7 @@ impl<'a> GroupWorkload<'a> {
             }
             sleep(Duration::from_millis(rng.random_range(200..4_000))).await;
         }
-        self.active.set(self.active.get() - 1);
+        self.active_count.set(self.active_count.get() - 1);
     }
 
     /// Proposes a change, and returns whether the group applied it.
@@ -188,8 +188,8 @@ impl<'a> GroupWorkload<'a> {
             by: MEMBERS[0].to_owned(),
             action: Some(action),
         });
-        let changed = router.propose(router.shard_of(&group), command, CHANGE_TIMEOUT);
-        changed.await.is_ok()
+        let proposal = router.propose(router.shard_of(&group), command, CHANGE_TIMEOUT);
+        proposal.await.is_ok()
     }
 }
 
@@ -200,7 +200,7 @@ struct Participant<'a> {
     rng: StdRng,
     log: Log,
     /// Ids of this member's accepted messages, by seq.
-    sent: BTreeMap<u64, String>,
+    accepted_ids: BTreeMap<u64, String>,
     /// Cursor of the last entry received, across all sessions.
     cursor: Option<Cursor>,
     /// Number of messages left to send.
@@ -209,8 +209,8 @@ struct Participant<'a> {
     pending: Option<Send>,
     /// Whether this member has yet to send the end marker.
     must_send_end: bool,
-    /// Number of end markers still expected from others.
-    ends_awaited: usize,
+    /// Number of end markers still expected from other members.
+    pending_end_markers: usize,
 }
 
 impl Participant<'_> {
@@ -218,7 +218,7 @@ impl Participant<'_> {
         self.remaining == 0
             && self.pending.is_none()
             && !self.must_send_end
-            && self.ends_awaited == 0
+            && self.pending_end_markers == 0
     }
 
     async fn run_session(&mut self) {
@@ -282,7 +282,7 @@ impl Participant<'_> {
         producer_id: u64,
         position: u64,
     ) -> bool {
-        let active = &self.workload.active;
+        let active = &self.workload.active_count;
         let body = match (&self.pending, self.remaining) {
             (Some(_), _) => None,
             (None, 1..) => Some(&b"hello"[..]),
@@ -291,7 +291,7 @@ impl Participant<'_> {
         };
         if let Some(body) = body {
             self.pending = Some(Send {
-                id: format!("{}-{}", self.account.device.user, self.sent.len()),
+                id: format!("{}-{}", self.account.device.user, self.accepted_ids.len()),
                 to: GROUP.to_owned(),
                 kind: Kind::Text.into(),
                 body: body.into(),
@@ -304,7 +304,9 @@ impl Participant<'_> {
         };
         (pending.producer_id, pending.position) = (producer_id, position);
         conn.send_frame(client_frame::Frame::Send(pending.clone()));
-        self.workload.sent.set(self.workload.sent.get() + 1);
+        self.workload
+            .sent_count
+            .set(self.workload.sent_count.get() + 1);
         true
     }
 
@@ -320,10 +322,10 @@ impl Participant<'_> {
                 .report_violation(&format!("rejected: {response:?}"));
             return false;
         };
-        self.sent.insert(message_ref.seq, pending.id);
+        self.accepted_ids.insert(message_ref.seq, pending.id);
         if self.remaining > 0 {
             self.remaining -= 1;
-            let (active, is_last) = (&self.workload.active, self.remaining == 0);
+            let (active, is_last) = (&self.workload.active_count, self.remaining == 0);
             active.set(active.get() - usize::from(is_last));
         } else {
             self.must_send_end = false;
@@ -343,7 +345,7 @@ impl Participant<'_> {
             self.cursor = Some(entry_cursor);
             let envelope = entry.envelope.unwrap_or_default();
             let is_end = envelope.body == END_MARKER;
-            self.ends_awaited = self.ends_awaited.saturating_sub(usize::from(is_end));
+            self.pending_end_markers = self.pending_end_markers.saturating_sub(usize::from(is_end));
             if let Err(error) = self.workload.group.record(&mut self.log, envelope) {
                 let user = &self.account.device.user;
                 self.workload.report_violation(&format!("{user}: {error}"));

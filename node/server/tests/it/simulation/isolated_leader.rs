@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::SHARDS;
@@ -34,10 +34,10 @@ fn leader_log_does_not_grow_without_quorum() {
             .filter_map(|shard| Some((cluster.leader(ShardId(shard))?, ShardId(shard))))
             .collect();
         assert_eq!(leaders.len(), SHARDS as usize, "every shard has a leader");
-        for (one, other) in [(0, 1), (1, 2), (2, 0)] {
+        for (node_a, node_b) in [(0, 1), (1, 2), (2, 0)] {
             cluster
                 .network
-                .partition(cluster.id(one), cluster.id(other));
+                .partition(cluster.id(node_a), cluster.id(node_b));
         }
         let lengths = || -> Vec<Option<u64>> {
             let logs = leaders.iter();

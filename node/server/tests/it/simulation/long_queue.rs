@@ -11,12 +11,12 @@ use super::instruction_counts::{connect, message};
 use super::scenario::Scenario;
 use super::{plan, run};
 
-/// Many times the session window used here.
+/// Number of queued messages, many times the size of the session window used here.
 const MESSAGES: u64 = 1_000;
 /// Maximum number of sends awaiting a response.
 const IN_FLIGHT_MAX: u64 = 100;
-/// Timeout for receiving all messages. They need a third of it, but would take ten times as long
-/// with a pause per window.
+/// Timeout for receiving all messages. Delivery takes a third of this time, but would take ten
+/// times as long with a pause after each window.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A long queue is delivered as fast as the client consumes it, and no stage delays entries to
@@ -42,7 +42,7 @@ fn long_queue_drains_without_pauses() {
 
         let (mut receiver, _) = connect(&scenario, 1, to).await;
         let (mut received, mut ack_sent, mut acked) = (0, 0, 0);
-        let drained = async {
+        let drain = async {
             while acked < MESSAGES {
                 match receiver.next_frame().await {
                     Some(FromServer::Entries(entries)) => {
@@ -63,7 +63,7 @@ fn long_queue_drains_without_pauses() {
                 }
             }
         };
-        let drained = timeout(DRAIN_TIMEOUT, drained).await;
-        assert!(drained.is_ok(), "{acked} of {MESSAGES}");
+        let drain = timeout(DRAIN_TIMEOUT, drain).await;
+        assert!(drain.is_ok(), "{acked} of {MESSAGES}");
     });
 }

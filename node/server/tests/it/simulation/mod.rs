@@ -49,7 +49,7 @@ use run::{FaultBias, Plan, RunResult};
 
 /// Seeds for a quick run. `cargo xtask test` runs more.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
-/// Minimums that each seed must reach for a passing run to be meaningful.
+/// Minimum activity that each seed must reach for a passing run to be meaningful.
 const ACCEPTED_MIN: u64 = 200;
 const CRASHES_MIN: u64 = 5;
 /// Virtual time after which clients give up, in seconds.
@@ -78,7 +78,7 @@ fn every_seed_upholds_all_guarantees() {
     if subprocess::run_if_child() {
         return;
     }
-    let (seeds, started) = (seeds(), Instant::now());
+    let (seeds, started_at) = (seeds(), Instant::now());
     let plans: Vec<Plan> = seeds.iter().map(|&seed| plan(seed)).collect();
     let mut event_counts: BTreeMap<String, u64> = BTreeMap::new();
     let (mut accepted, mut virtual_s, mut failures) = (0, 0, Vec::new());
@@ -103,18 +103,18 @@ fn every_seed_upholds_all_guarantees() {
     println!(
         "{} seeds: {accepted} accepted, {virtual_s} virtual s in {:.0} s; {}",
         seeds.len(),
-        started.elapsed().as_secs_f64(),
+        started_at.elapsed().as_secs_f64(),
         counts.join(", ")
     );
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
-    let missing: Vec<_> = REQUIRED_EVENTS
+    let missing_events: Vec<_> = REQUIRED_EVENTS
         .iter()
         .filter(|event| event_counts.get(**event).is_none_or(|count| *count == 0))
         .collect();
     // A single seed is run for debugging, and need not cover every event.
     assert!(
-        missing.is_empty() || seeds.len() == 1,
-        "no seed covered {missing:?}"
+        missing_events.is_empty() || seeds.len() == 1,
+        "no seed covered {missing_events:?}"
     );
 }
 

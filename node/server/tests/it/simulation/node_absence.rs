@@ -1,8 +1,9 @@
-//! Nodes that are down: which disks the cluster declares lost, and which nodes are ready.
+//! Tests with nodes that are down, checking which disks the cluster declares lost and which nodes
+//! stay ready.
 
 use std::time::Duration;
 
-use roost_base::types::{NodeId, ShardId};
+use roost_base::ids::{NodeId, ShardId};
 use roost_cluster::router::Router;
 use roost_proto::storage::{NodeRecord, NodeState, StartMove, command};
 use tokio::time::{Instant, sleep, timeout};
@@ -14,27 +15,27 @@ use super::{plan, run};
 const SHARD: ShardId = ShardId(0);
 /// Nodes that join later.
 const NEW_NODES: [usize; 2] = [3, 4];
-/// A node that sends join requests less often is considered gone.
+/// Interval between join requests. A node that sends them less often is considered gone.
 const JOIN_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let waited = timeout(WAIT_TIMEOUT, async {
+    let wait = timeout(WAIT_TIMEOUT, async {
         while !condition() {
             sleep(POLL_INTERVAL).await;
         }
     });
-    assert!(waited.await.is_ok(), "{description}");
+    assert!(wait.await.is_ok(), "{description}");
 }
 
 /// Moves one of the shard's replicas to another node. The first node keeps its replica.
 async fn move_to(cluster: &Cluster, router: &Router, node: usize) {
     let placement = router.placement();
     let is_old = |host: NodeId| (1..NODES).any(|old| cluster.id(old) == host);
-    let mut placed = placement.replicas(SHARD).iter();
-    let old = placed.find(|(_, host)| is_old(*host));
+    let mut replicas = placement.replicas(SHARD).iter();
+    let old = replicas.find(|(_, host)| is_old(*host));
     let (from, _) = old.expect("at most two of three have moved");
     let start = StartMove {
         shard: SHARD.0,
@@ -48,32 +49,32 @@ async fn move_to(cluster: &Cluster, router: &Router, node: usize) {
     assert!(result.is_ok(), "{result:?}");
     wait_until("the replica has moved", || {
         let placement = router.placement();
-        let mut placed = placement.replicas(SHARD).iter();
-        placement.move_of(SHARD).is_none() && placed.any(|(_, host)| *host == cluster.id(node))
+        let mut replicas = placement.replicas(SHARD).iter();
+        placement.move_of(SHARD).is_none() && replicas.any(|(_, host)| *host == cluster.id(node))
     })
     .await;
 }
 
-/// Requests to join as an empty disk with this node's name and address. Returns the reason it must
-/// wait.
+/// Submits a join request from a new node with an empty disk and the same name and address as
+/// `node`. Returns the reason why it must wait.
 fn request_join(cluster: &Cluster, router: &Router, node: usize) -> String {
-    let former = cluster.id(node).to_string();
+    let former_name = cluster.id(node).to_string();
     let id = NodeId::from_bytes([node as u8; 16]);
     let record = NodeRecord {
         id: id.to_string(),
-        name: former.clone(),
-        peer_address: former,
+        name: former_name.clone(),
+        peer_address: former_name,
         ..NodeRecord::default()
     };
     router.context.join_requests.submit(id, record)
 }
 
-/// An intact disk is not rejected while a shard needs it, and a shard without a majority does not
-/// take clients away from other shards. Regression test: two unmounted volumes were both declared
-/// lost, leaving a third of the shards without a leader.
+/// An intact disk is not declared lost while a shard needs it, and a shard without a majority does
+/// not make a node unready for its other shards. Regression test: two unmounted volumes were both
+/// declared lost, leaving a third of the shards without a leader.
 ///
-/// Two of a shard's three nodes go down, and empty disks request to replace them. A node is
-/// replaced only when it is the only one down.
+/// Two of a shard's three nodes go down, and nodes with empty disks request to replace them. A node
+/// is replaced only when no other node is down.
 #[test]
 fn two_unmounted_disks_are_not_declared_lost() {
     run::runtime().block_on(async {
@@ -88,11 +89,12 @@ fn two_unmounted_disks_are_not_declared_lost() {
         for node in NEW_NODES {
             cluster.crash(node, 0);
         }
-        // After restarting, the shard's last node sees no leader for it.
+        // After restarting, the node with the shard's last running replica sees no leader for that
+        // shard.
         cluster.crash(0, 0);
         cluster.power_on(0).await;
-        let started = Instant::now();
-        while started.elapsed() < 2 * REPLACE_AFTER {
+        let started_at = Instant::now();
+        while started_at.elapsed() < 2 * REPLACE_AFTER {
             for node in NEW_NODES {
                 request_join(cluster, &router, node);
             }
@@ -129,14 +131,14 @@ fn last_node_is_not_ready_without_quorum() {
         let cluster = &scenario.cluster;
         let router = cluster.router(0).expect("the node is running");
         let ready = async |ready: bool| {
-            let started = Instant::now();
+            let started_at = Instant::now();
             loop {
                 router.replicas.check_node();
-                let now = router.readiness();
-                if now.is_ok() == ready {
+                let readiness = router.readiness();
+                if readiness.is_ok() == ready {
                     return;
                 }
-                assert!(started.elapsed() < SHORT_TIMEOUT, "{now:?}");
+                assert!(started_at.elapsed() < SHORT_TIMEOUT, "{readiness:?}");
                 sleep(router.replicas.timing.heartbeat).await;
             }
         };

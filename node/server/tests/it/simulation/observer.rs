@@ -1,15 +1,16 @@
-//! Monitors the states that replicas report during a run, and records those that must never occur.
+//! Monitors the Raft state that replicas report during a run, and records transitions that must
+//! never occur.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 use roost_cluster::raft::{Role, State};
 
 /// Samples the state of every replica.
 #[derive(Default)]
 pub(super) struct Observer {
-    leaderships: BTreeSet<(ReplicaId, u64)>,
-    candidacies: BTreeSet<(ReplicaId, u64)>,
+    leader_terms: BTreeSet<(ReplicaId, u64)>,
+    candidate_terms: BTreeSet<(ReplicaId, u64)>,
     terms: BTreeMap<ReplicaId, u64>,
     generations: BTreeMap<ReplicaId, u32>,
     stores: BTreeMap<ReplicaId, u64>,
@@ -26,8 +27,8 @@ impl Observer {
             self.reused_ids.insert(replica);
         }
         match state.role {
-            Role::Leader => drop(self.leaderships.insert((replica, state.term))),
-            Role::Candidate => drop(self.candidacies.insert((replica, state.term))),
+            Role::Leader => drop(self.leader_terms.insert((replica, state.term))),
+            Role::Candidate => drop(self.candidate_terms.insert((replica, state.term))),
             _ => {}
         }
         let term = self.terms.entry(replica).or_default();
@@ -42,11 +43,11 @@ impl Observer {
 
     /// Returns the number of leaders elected.
     pub(super) fn elections(&self) -> u64 {
-        self.leaderships.len() as u64
+        self.leader_terms.len() as u64
     }
 
-    /// Returns the number of failed candidacies.
+    /// Returns the number of elections that a candidate did not win.
     pub(super) fn lost_elections(&self) -> u64 {
-        self.candidacies.difference(&self.leaderships).count() as u64
+        self.candidate_terms.difference(&self.leader_terms).count() as u64
     }
 }

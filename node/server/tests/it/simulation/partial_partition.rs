@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use roost_base::types::ShardId;
-use roost_cluster::peer::memory::Network;
+use roost_base::ids::ShardId;
+use roost_cluster::peer::simulated_network::Network;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{Send, SendItem};
 use roost_proto::v1::Kind;
@@ -14,14 +14,15 @@ use super::cluster::{Cluster, NODES, SHARDS};
 use super::plan;
 use super::scenario::Scenario;
 
-/// Longer than it takes for links to time out and leaders to be elected.
+/// Time to let the cluster settle: longer than it takes for links to time out and leaders to be
+/// elected.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 const LATENCY_LIMIT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Any node can serve any shard that has a majority, even if the leader is reachable only through
-/// another node. Regression test for the `bridge` fault under full load, in which clients of the
-/// wrong node waited for the entire fault.
+/// another node. Regression test for the `bridge` fault under full load, in which clients of a node
+/// that could not reach the leader stalled until the fault ended.
 #[test]
 fn unreachable_leader_is_reached_through_third_node() {
     let runtime = tokio::runtime::Builder::new_current_thread()

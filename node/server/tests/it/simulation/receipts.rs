@@ -14,7 +14,8 @@ pub(super) struct Watermarks(BTreeMap<String, PeerWatermarks>);
 struct PeerWatermarks {
     delivered: Option<MessageRef>,
     read: Option<MessageRef>,
-    /// Incarnation and seq ranges. An expiry is reported before any watermark that covers it.
+    /// Expired messages, as (incarnation, seq range) pairs. An expiry is reported before any
+    /// watermark that covers it.
     expired: Vec<(u64, RangeInclusive<u64>)>,
 }
 

@@ -36,7 +36,7 @@ pub(super) async fn run(scenario: &Scenario, account: &Account, number: u64) {
         scenario,
         account,
         saved_cursor: None,
-        seen: BTreeSet::new(),
+        seen_refs: BTreeSet::new(),
     };
     while !receiver.is_done() {
         if scenario.is_past_deadline() {
@@ -59,30 +59,30 @@ struct Receiver<'a> {
     rng: StdRng,
     /// The device has received everything up to this cursor, across all its clients.
     saved_cursor: Option<Cursor>,
-    seen: BTreeSet<MessageRef>,
+    seen_refs: BTreeSet<MessageRef>,
 }
 
 /// The state of one client run.
 struct ClientState {
     client: ClientId,
     cursor: Option<Cursor>,
-    /// The epoch of its first session.
+    /// The epoch of the client's first session.
     epoch: Option<Epoch>,
     /// The last ack sent in this session.
-    acked: Option<Cursor>,
+    last_ack: Option<Cursor>,
     /// The sender of the last message. Read marks are sent after committed acks.
-    last_from: Option<String>,
+    last_sender: Option<String>,
     /// An outstanding ack for an entry that was never delivered.
     invalid_ack: Option<Cursor>,
 }
 
 impl Receiver<'_> {
-    /// Whether the device has all messages, and any sender that relies on its receipts has received
-    /// them.
+    /// Whether the device has all messages and, if its sender relies on this session's receipts,
+    /// whether that sender has received them all.
     fn is_done(&self) -> bool {
         let settled = || {
             self.scenario
-                .settled
+                .settled_devices
                 .borrow()
                 .contains(&self.account.device)
         };
@@ -95,7 +95,7 @@ impl Receiver<'_> {
 
     fn is_missing_messages(&self) -> bool {
         let recorder = &self.scenario.recorder;
-        recorder.has_undelivered(&self.account.device.user, &self.seen)
+        recorder.has_undelivered(&self.account.device.user, &self.seen_refs)
     }
 
     async fn run_client(&mut self) {
@@ -121,8 +121,8 @@ impl Receiver<'_> {
                 .start_client(device, cursor.map(to_message_ref)),
             cursor,
             epoch: None,
-            acked: None,
-            last_from: None,
+            last_ack: None,
+            last_sender: None,
             invalid_ack: None,
         }
     }
@@ -147,8 +147,8 @@ impl Receiver<'_> {
             ..Hello::default()
         };
         let node = self.scenario.pick_node(&mut self.rng);
-        let connected = client::connect(self.scenario, node, self.account, hello).await;
-        let Some((conn, welcome)) = connected else {
+        let connection = client::connect(self.scenario, node, self.account, hello).await;
+        let Some((conn, welcome)) = connection else {
             sleep(Duration::from_millis(self.rng.random_range(20..300))).await;
             return None;
         };
@@ -164,7 +164,7 @@ impl Receiver<'_> {
         let Some(mut conn) = self.connect(run).await else {
             return;
         };
-        run.acked = None;
+        run.last_ack = None;
         run.invalid_ack = None;
         let mut last_frame_at = Instant::now();
         loop {
@@ -197,8 +197,8 @@ impl Receiver<'_> {
                 Some(server_frame::Frame::Pong(_)) => {}
                 Some(server_frame::Frame::Goodbye(goodbye)) => {
                     let error = goodbye.error.unwrap_or_default();
-                    // This includes a displaced session, since each device has only one client at a
-                    // time here.
+                    // Being displaced is also unexpected, since each device has only one client at
+                    // a time here.
                     if !error.retryable {
                         self.report_unexpected(&error);
                     }
@@ -211,12 +211,12 @@ impl Receiver<'_> {
     }
 
     /// Handles entries, which arrive at least once. A client that keeps its cursor consumes each
-    /// one once. Expired ranges are merged with the entries in seq order.
+    /// entry exactly once. Expired ranges are merged with the entries in seq order.
     fn handle_entries(&mut self, run: &mut ClientState, conn: &ClientConnection, entries: Entries) {
         let incarnation = entries.incarnation;
-        let own = entries.own;
+        let own_ranges = entries.own;
         let reason = |range: &Range| {
-            if own.contains(range) {
+            if own_ranges.contains(range) {
                 "own message"
             } else {
                 "expiry"
@@ -250,7 +250,7 @@ impl Receiver<'_> {
         }
         let envelope = entry.envelope.expect("an entry has an envelope");
         if !envelope.to.is_empty() {
-            // To the checker, this seq holds no message for the user.
+            // This is a copy of the user's own message, which the checker treats as a skipped seq.
             assert_eq!(envelope.from, self.account.device.user);
             assert_ne!(envelope.device, self.account.device.device);
             let (first, last) = (entry.seq, entry.seq);
@@ -266,8 +266,8 @@ impl Receiver<'_> {
             id: envelope.id,
             body: Digest::of(&envelope.body),
         });
-        run.last_from = Some(envelope.from);
-        self.seen.insert(to_message_ref(position));
+        run.last_sender = Some(envelope.from);
+        self.seen_refs.insert(to_message_ref(position));
         self.advance_cursor(run, position);
     }
 
@@ -289,7 +289,7 @@ impl Receiver<'_> {
             first: to_message_ref(position(first)),
             last: range.last,
         });
-        self.seen
+        self.seen_refs
             .extend((first..=range.last).map(|seq| to_message_ref(position(seq))));
         self.scenario.count_event(reason);
         self.advance_cursor(run, position(range.last));
@@ -329,10 +329,10 @@ impl Receiver<'_> {
 
     /// Acknowledges everything received so far, unless it is already acknowledged.
     fn ack(&self, run: &mut ClientState, conn: &ClientConnection) {
-        if run.cursor.map(to_message_ref) <= run.acked.map(to_message_ref) {
+        if run.cursor.map(to_message_ref) <= run.last_ack.map(to_message_ref) {
             return;
         }
-        run.acked = run.cursor;
+        run.last_ack = run.cursor;
         let Some(cursor) = run.cursor else {
             return;
         };
@@ -351,7 +351,8 @@ impl Receiver<'_> {
         if let Some(cursor) = run.cursor
             && run.invalid_ack.is_none()
         {
-            // Go beyond any window, because entries in flight to the device may be acknowledged.
+            // Pick a seq beyond the largest window, because acknowledging entries that are in
+            // flight to the device is allowed.
             let seq = cursor.seq + u64::from(WINDOW_ENTRIES_MAX) + 1;
             run.invalid_ack = Some(Cursor { seq, ..cursor });
             conn.send_frame(client_frame::Frame::Ack(Ack {
@@ -374,7 +375,7 @@ impl Receiver<'_> {
             }
             (None, Some(cursor)) => cursor,
             (Some(error), _) if error.retryable => {
-                run.acked = None;
+                run.last_ack = None;
                 return;
             }
             _ => return self.report_unexpected(response),
@@ -383,7 +384,7 @@ impl Receiver<'_> {
         if self.rng.random_bool(INVALID_ACK_PROBABILITY) {
             self.send_invalid_ack(run, conn);
         }
-        let (Some(from), true) = (&run.last_from, self.rng.random_bool(0.3)) else {
+        let (Some(from), true) = (&run.last_sender, self.rng.random_bool(0.3)) else {
             return;
         };
         self.scenario.recorder.record(Event::ReadCalled {
@@ -440,8 +441,8 @@ impl Receiver<'_> {
                     }
                 };
                 // Any further entry would be a duplicate, which the checker must see.
-                let more = timeout(Duration::from_secs(1), entries).await;
-                if let Ok(Some(entries)) = more {
+                let extra_entries = timeout(Duration::from_secs(1), entries).await;
+                if let Ok(Some(entries)) = extra_entries {
                     self.handle_entries(&mut run, &conn, entries);
                 }
                 return;

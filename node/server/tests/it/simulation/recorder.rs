@@ -13,7 +13,7 @@ pub(super) struct Recorder {
     records: RefCell<Vec<Record>>,
     next_client: Cell<u64>,
     /// Refs of accepted messages by recipient, each with its earliest expiry time, if any.
-    accepted: RefCell<BTreeMap<String, BTreeMap<MessageRef, Option<u64>>>>,
+    accepted_refs: RefCell<BTreeMap<String, BTreeMap<MessageRef, Option<u64>>>>,
     /// Earliest expiry times of messages with a short TTL, in microseconds, by recipient and id.
     expiries: RefCell<BTreeMap<(String, String), u64>>,
     /// The message ref up to which a reader is known to have read a sender's messages.
@@ -27,7 +27,7 @@ impl Recorder {
             start: Instant::now(),
             records: RefCell::default(),
             next_client: Cell::new(1),
-            accepted: RefCell::default(),
+            accepted_refs: RefCell::default(),
             expiries: RefCell::default(),
             read_marks: RefCell::default(),
             devices: RefCell::default(),
@@ -59,7 +59,7 @@ impl Recorder {
                     .borrow()
                     .get(&(to.clone(), id.clone()))
                     .copied();
-                let mut accepted = self.accepted.borrow_mut();
+                let mut accepted = self.accepted_refs.borrow_mut();
                 accepted
                     .entry(to.clone())
                     .or_default()
@@ -105,7 +105,7 @@ impl Recorder {
     /// `seen`, the refs that a device has received.
     pub(super) fn has_undelivered(&self, user: &str, seen: &BTreeSet<MessageRef>) -> bool {
         let now_us = self.now_us();
-        let accepted = self.accepted.borrow();
+        let accepted = self.accepted_refs.borrow();
         let mut expected = accepted.get(user).into_iter().flatten();
         expected.any(|(message_ref, expires_us)| {
             expires_us.is_none_or(|expires_us| now_us < expires_us) && !seen.contains(message_ref)
@@ -120,8 +120,12 @@ impl Recorder {
     }
 
     /// Returns the number of accepted messages.
-    pub(super) fn accepted(&self) -> usize {
-        self.accepted.borrow().values().map(BTreeMap::len).sum()
+    pub(super) fn accepted_refs(&self) -> usize {
+        self.accepted_refs
+            .borrow()
+            .values()
+            .map(BTreeMap::len)
+            .sum()
     }
 
     pub(super) fn into_records(self) -> Vec<Record> {

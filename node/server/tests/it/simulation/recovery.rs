@@ -1,4 +1,4 @@
-//! Shards that randomly roll back to older states, as they do in recoveries and restores.
+//! Shards that randomly roll back to older snapshots, as they do in recoveries and restores.
 //!
 //! The state machines run without Raft here, so that each shard can lose a different part of its
 //! history. Users change groups and subscriptions while outbox rows are in flight.
@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use roost_base::auth::ClusterSecret;
 use roost_base::config::Config;
-use roost_base::types::{ReplicaId, ShardId};
+use roost_base::ids::{ReplicaId, ShardId};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
@@ -20,7 +20,7 @@ use roost_proto::storage::{
 use roost_proto::v1::Kind;
 use roost_state::shard::read::Reader;
 use roost_state::shard::{Leap, Machine as _, Txn, UserShard};
-use roost_state::storage::keys::{Home, home_range};
+use roost_state::storage::keys::{StatePrefix, generation_range};
 use roost_state::storage::memory::MemoryStore;
 use roost_state::storage::{Batch as WriteBatch, Column, Read, Store as _};
 
@@ -31,7 +31,7 @@ const SEEDS: u64 = 150;
 const ROUNDS: usize = 3;
 const USERS: [&str; 8] = ["ann", "bob", "cat", "dan", "eve", "fay", "gus", "hal"];
 const GROUPS: [&str; 3] = ["group.a", "group.b", "group.c"];
-const HOME: Home = Home {
+const STATE_PREFIX: StatePrefix = StatePrefix {
     replica: ReplicaId(1),
     generation: 0,
 };
@@ -44,20 +44,20 @@ struct World {
 }
 
 /// Shards converge after a recovery or restore. A message sent immediately afterward reaches
-/// everyone who remains a member. A shard that lost nothing keeps its groups' members and its
-/// users' removals.
+/// everyone who remains a member. If a shard lost nothing, its groups keep their members, and its
+/// users do not reappear in groups from which they were removed.
 #[test]
 fn shards_converge_after_partial_rollback() {
-    let mut repaired = 0;
+    let mut repaired_count = 0;
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
         for _ in 0..ROUNDS {
-            repaired += world.run_round(seed);
+            repaired_count += world.run_round(seed);
         }
     }
     assert!(
-        repaired > SEEDS as usize,
-        "only {repaired} disagreements arose"
+        repaired_count > SEEDS as usize,
+        "only {repaired_count} disagreements arose"
     );
 }
 
@@ -91,7 +91,7 @@ impl World {
             }
         }
         self.run_until_idle();
-        let before = self.members();
+        let members_before = self.members();
         let intact = |name: &str| {
             rolled_back
                 .iter()
@@ -100,7 +100,7 @@ impl World {
         let intact: BTreeSet<&str> = USERS
             .into_iter()
             .chain(GROUPS)
-            .filter(|it| intact(it))
+            .filter(|item| intact(item))
             .collect();
 
         self.recoveries += 1;
@@ -110,7 +110,7 @@ impl World {
             Leap::recovery(self.recoveries)
         };
         for (shard, store) in rolled_back {
-            let mut txn = Txn::new(&store, HOME);
+            let mut txn = Txn::new(&store, STATE_PREFIX);
             assert_eq!(
                 machine(shard)
                     .renumber(&mut txn, leap, None)
@@ -130,27 +130,30 @@ impl World {
         self.run_until_idle();
 
         assert_eq!(self.disagreements(), [""; 0], "seed {seed}");
-        let after = self.members();
-        for (group, user) in before.difference(&after) {
+        let members_after = self.members();
+        for (group, user) in members_before.difference(&members_after) {
             assert!(
                 !intact.contains(group),
                 "seed {seed}: {user} was dropped from {group}"
             );
         }
-        for (group, user) in after.difference(&before) {
+        for (group, user) in members_after.difference(&members_before) {
             let is_intact = intact.contains(group) || intact.contains(&**user);
             assert!(!is_intact, "seed {seed}: {user} reappeared in {group}");
         }
         for (group, from, id) in sent {
-            for (_, user) in after.iter().filter(|it| it.0 == group && it.1 != from) {
+            for (_, user) in members_after
+                .iter()
+                .filter(|item| item.0 == group && item.1 != from)
+            {
                 let queue = self.reader(user).entries(user, 1, usize::MAX, u64::MAX);
                 let mut envelopes = queue
                     .expect("readable")
                     .entries
                     .into_iter()
-                    .flat_map(|it| it.1.envelope);
+                    .flat_map(|item| item.1.envelope);
                 assert!(
-                    envelopes.any(|it| it.id == id),
+                    envelopes.any(|item| item.id == id),
                     "seed {seed}: {user} is missing a message from {group}"
                 );
             }
@@ -235,9 +238,9 @@ impl World {
             let (mut is_busy, first) = (false, self.rng.random_range(0..SHARDS));
             for shard in (0..SHARDS).map(|shard| ShardId((first + shard) % SHARDS)) {
                 is_busy |= self.forward(shard);
-                let reader = Reader::new(&self.stores[shard.0 as usize], HOME);
-                let due = reader.due_jobs(self.now_ms, None, 99).expect("readable");
-                let jobs: Vec<_> = due.into_iter().map(|(id, _)| id).collect();
+                let reader = Reader::new(&self.stores[shard.0 as usize], STATE_PREFIX);
+                let due_jobs = reader.due_jobs(self.now_ms, None, 99).expect("readable");
+                let jobs: Vec<_> = due_jobs.into_iter().map(|(id, _)| id).collect();
                 if !jobs.is_empty() {
                     self.apply(shard, Command::RunJob(RunJob { jobs }));
                     is_busy = true;
@@ -257,7 +260,7 @@ impl World {
             for (outbox, source_id) in
                 [(shard, source), (shard.copy_outbox(), source.copy_outbox())]
             {
-                let reader = Reader::new(&self.stores[source.0 as usize], HOME);
+                let reader = Reader::new(&self.stores[source.0 as usize], STATE_PREFIX);
                 let rows = reader
                     .outbox(outbox, 1, usize::MAX, u64::MAX)
                     .expect("readable");
@@ -300,7 +303,7 @@ impl World {
             ahead_ms: 0,
         };
         let store = &self.stores[shard.0 as usize];
-        let mut txn = Txn::new(store, HOME);
+        let mut txn = Txn::new(store, STATE_PREFIX);
         machine(shard).apply(&mut txn, &batch).expect("readable");
         store
             .write(WriteBatch(txn.into_ops()))
@@ -309,7 +312,8 @@ impl World {
 
     fn copy_store(&self, shard: ShardId) -> MemoryStore {
         let (copy, mut rows) = (MemoryStore::new(), WriteBatch::default());
-        for row in self.stores[shard.0 as usize].scan(Column::State, home_range(HOME)) {
+        for row in self.stores[shard.0 as usize].scan(Column::State, generation_range(STATE_PREFIX))
+        {
             let (key, value) = row.expect("readable");
             rows.put(Column::State, key, value);
         }
@@ -318,7 +322,7 @@ impl World {
     }
 
     fn reader(&self, name: &str) -> Reader<'_> {
-        Reader::new(&self.stores[shard_of(name).0 as usize], HOME)
+        Reader::new(&self.stores[shard_of(name).0 as usize], STATE_PREFIX)
     }
 
     fn owner(&self, group: &str) -> Option<String> {
@@ -341,7 +345,10 @@ impl World {
     }
 
     fn disagreements(&self) -> Vec<String> {
-        let shards = self.stores.iter().map(|store| (store as &dyn Read, HOME));
+        let shards = self
+            .stores
+            .iter()
+            .map(|store| (store as &dyn Read, STATE_PREFIX));
         disagreements(&shards.collect::<Vec<_>>())
     }
 }

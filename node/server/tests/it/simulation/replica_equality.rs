@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use roost_cluster::raft::View;
-use roost_state::storage::keys::home_range;
+use roost_state::storage::keys::generation_range;
 use roost_state::storage::{Column, Error, value};
 
-/// The rows of a replica's state: keys without replica and generation, payloads without version and
-/// checksum.
+/// The rows of a replica's state. Keys omit the replica and generation prefix, and payloads omit
+/// the version and checksum.
 pub(super) type Rows = BTreeMap<Bytes, Bytes>;
 
 /// Returns all rows of a replica's state.
@@ -17,7 +17,7 @@ pub(super) type Rows = BTreeMap<Bytes, Bytes>;
 /// # Errors
 /// Fails on the first corrupt row.
 pub(super) fn rows(view: &View) -> Result<Rows, Error> {
-    let range = home_range(view.home());
+    let range = generation_range(view.prefix());
     let prefix = range.start.len();
     let rows = view.store().scan(Column::State, range);
     rows.map(|row| {

@@ -20,10 +20,10 @@ pub(crate) enum FaultBias {
     None,
     /// A node is partitioned without knowing it.
     IsolatedNode,
-    /// A node restarts between a former leader and its successor.
+    /// A node restarts after a new leader is elected, and can then reach only the former leader.
     RestartBetweenLeaders,
-    /// A node returns with an empty disk, and meets a node that was down while messages were
-    /// accepted.
+    /// A node returns with an empty disk, and can reach only a node that was down while messages
+    /// were accepted.
     DiskLoss,
     /// A fourth node has joined, and replicas move between the nodes.
     ReplicaMoves,
@@ -61,8 +61,8 @@ pub(crate) struct RunResult {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Finding {
-    /// The checker's name for the violation, or one that requires inspecting internal state:
-    /// `Diverged`, `TermRegressed`, `IdReused` or `InvariantViolated`.
+    /// The checker's name for the violation, or the name of a violation found by inspecting
+    /// internal state: `Diverged`, `TermRegressed`, `IdReused` or `InvariantViolated`.
     pub(crate) kind: String,
     pub(crate) description: String,
 }
@@ -76,39 +76,39 @@ pub(crate) fn run(plan: Plan) -> RunResult {
     thread_local!(static PANICS: Cell<usize> = const { Cell::new(0) });
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let default = std::panic::take_hook();
+        let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             PANICS.set(PANICS.get() + 1);
-            default(info);
+            default_hook(info);
         }));
     });
-    let (before, started) = (PANICS.get(), Instant::now());
+    let (panics_before, started_at) = (PANICS.get(), Instant::now());
     let counters = Counters::default();
     let mut outcome = metrics::with_local_recorder(&counters, || {
         runtime().block_on(async { Scenario::new(plan).await.run().await })
     });
     let retries = counters.get(roost_base::metrics::OUTBOX_RETRIES.name());
     outcome.event_counts.insert("outbox retry", retries);
-    if PANICS.get() > before {
-        let panicked = "a task panicked; see above".to_owned();
-        outcome.violations.push(panicked);
+    if PANICS.get() > panics_before {
+        let panic_message = "a task panicked; see above".to_owned();
+        outcome.violations.push(panic_message);
     }
     let violations = checker::check(&outcome.records);
     let violations = violations.iter().map(|violation| Finding {
         kind: violation_kind(violation),
         description: violation.to_string(),
     });
-    let internal = |kind: &'static str, descriptions: Vec<String>| {
+    let internal_findings = |kind: &'static str, descriptions: Vec<String>| {
         descriptions.into_iter().map(move |description| Finding {
             kind: kind.to_owned(),
             description,
         })
     };
     let findings: Vec<Finding> = violations
-        .chain(internal("Diverged", outcome.diverged))
-        .chain(internal("TermRegressed", outcome.term_regressions))
-        .chain(internal("IdReused", outcome.reused_ids))
-        .chain(internal("InvariantViolated", outcome.violations))
+        .chain(internal_findings("Diverged", outcome.diverged))
+        .chain(internal_findings("TermRegressed", outcome.term_regressions))
+        .chain(internal_findings("IdReused", outcome.reused_ids))
+        .chain(internal_findings("InvariantViolated", outcome.violations))
         .collect();
     let (mut history, mut relevant_lines) = (None, Vec::new());
     if !findings.is_empty() {
@@ -131,7 +131,7 @@ pub(crate) fn run(plan: Plan) -> RunResult {
         findings,
         digest: format!("{:032x}", outcome.digest),
         virtual_time: outcome.virtual_time,
-        real_time: started.elapsed(),
+        real_time: started_at.elapsed(),
         history,
         relevant_lines,
     }

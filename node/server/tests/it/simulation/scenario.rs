@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use roost_base::auth::DeviceKey;
-use roost_base::types::{ReplicaId, UserId};
+use roost_base::ids::{ReplicaId, UserId};
 use roost_chaos_tests::history::{Device, Event, Record};
 use roost_proto::storage::{AddDevice, command, outcome};
 use tokio::time::{Instant, sleep};
@@ -61,7 +61,7 @@ pub(super) struct Scenario {
     /// the status.
     pub(super) missed_receipts: RefCell<BTreeSet<Device>>,
     /// Devices whose senders have received every expected receipt.
-    pub(super) settled: RefCell<BTreeSet<Device>>,
+    pub(super) settled_devices: RefCell<BTreeSet<Device>>,
     /// The isolated node, if any.
     pub(super) isolated_node: Cell<Option<usize>>,
     /// Time of the last fault, once no more will follow.
@@ -77,7 +77,7 @@ pub(super) struct ScenarioOutcome {
     pub(super) accepted: usize,
     /// Number of occurrences of each event.
     pub(super) event_counts: BTreeMap<&'static str, u64>,
-    /// Shards whose replicas hold different states.
+    /// Shards whose replicas hold different data.
     pub(super) diverged: Vec<String>,
     /// Replicas whose term decreased.
     pub(super) term_regressions: Vec<String>,
@@ -107,7 +107,7 @@ impl Scenario {
             active_senders: Cell::new(0),
             receipts: RefCell::default(),
             missed_receipts: RefCell::default(),
-            settled: RefCell::default(),
+            settled_devices: RefCell::default(),
             isolated_node: Cell::new(None),
             faults_ended_at: Cell::new(None),
             deadline: Instant::now() + Duration::from_secs(plan.timeout_s),
@@ -151,9 +151,9 @@ impl Scenario {
         let router = self.cluster.router(0).expect("all nodes are running");
         let shard = router.shard_of(&UserId::parse(user).expect("a valid name"));
         let command = command::Command::AddDevice(add);
-        let added = router.propose(shard, command, Duration::from_secs(10));
-        match added.await.expect("all nodes are running").outcome {
-            Some(outcome::Outcome::Device(added)) => assert_eq!(added.device, device),
+        let response = router.propose(shard, command, Duration::from_secs(10));
+        match response.await.expect("all nodes are running").outcome {
+            Some(outcome::Outcome::Device(response)) => assert_eq!(response.device, device),
             other => panic!("failed to add the device: {other:?}"),
         }
         let device = Device {
@@ -170,7 +170,7 @@ impl Scenario {
     /// Runs all clients until they have received everything that they expect and the cluster is
     /// healthy.
     pub(super) async fn run(self) -> ScenarioOutcome {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let workload = async {
             let group_workload = GroupWorkload::new(&self, GROUP_MESSAGES).await;
             let senders = self.accounts.iter().zip(0u64..);
@@ -195,7 +195,7 @@ impl Scenario {
             diverged = workload => diverged,
             never = self.monitor() => match never {},
         };
-        self.into_outcome(diverged, started.elapsed())
+        self.into_outcome(diverged, started_at.elapsed())
     }
 
     /// Samples the replicas, and restarts nodes that exited on their own, which a correct node
@@ -220,7 +220,7 @@ impl Scenario {
     /// Waits until the cluster is healthy and its replicas are equal. Returns the shards whose
     /// replicas diverged.
     async fn wait_for_convergence(&self) -> Vec<String> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             let mut problems = self.cluster.health_problems();
             let comparison = self.cluster.compare_replicas();
@@ -228,7 +228,7 @@ impl Scenario {
             if problems.is_empty() && is_equal {
                 problems = self.cluster.disagreements();
             }
-            if (problems.is_empty() && is_equal) || started.elapsed() > CONVERGENCE_TIMEOUT {
+            if (problems.is_empty() && is_equal) || started_at.elapsed() > CONVERGENCE_TIMEOUT {
                 if !problems.is_empty() || !comparison.lagging.is_empty() {
                     self.report_violation(format!(
                         "the cluster did not become healthy: {problems:?}; lagging shards: {:?}",
@@ -267,7 +267,7 @@ impl Scenario {
             describe(&observer.reused_ids),
         );
         drop(observer);
-        let accepted = self.recorder.accepted();
+        let accepted = self.recorder.accepted_refs();
         let records = self.recorder.into_records();
         ScenarioOutcome {
             digest: digest(&records, &self.cluster),
@@ -282,7 +282,8 @@ impl Scenario {
         }
     }
 
-    /// Returns an actor's random number generator, which is independent of the other actors'.
+    /// Returns an actor's random number generator, which is independent of the generators of all
+    /// other actors.
     pub(super) fn rng(&self, role: u64, number: u64) -> StdRng {
         StdRng::seed_from_u64(self.seed ^ (role << 32) ^ (number << 40))
     }

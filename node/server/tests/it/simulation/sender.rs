@@ -1,7 +1,7 @@
 //! A sending device. Its sends are pipelined, and are retried with the same ids after a session
 //! breaks. It occasionally starts a new producer or sends two frames out of order. Once every send
-//! has a response, it waits for receipts. Some devices watch receipts and query those that they may
-//! have missed. The others rely on their attached session's receipts.
+//! has a response, it waits for receipts. Some devices watch receipts and query any that they may
+//! have missed. All other devices rely on their attached session's receipts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const SHORT_TTL_PROBABILITY: f64 = 0.06;
 const REORDER_PROBABILITY: f64 = 0.04;
 /// Fraction of sessions with pending sends that start a new producer.
 const NEW_PRODUCER_PROBABILITY: f64 = 0.15;
-/// Shorter TTLs would be sensitive to the nodes' clock skew.
+/// Range of the short TTLs. Anything shorter would be sensitive to the nodes' clock skew.
 const TTL_MS: std::ops::RangeInclusive<u64> = CLOCK_ERROR_MAX_MS + 500..=CLOCK_ERROR_MAX_MS + 3_000;
 
 /// Sends all of the device's messages.
@@ -47,14 +47,17 @@ pub(super) async fn run(scenario: &Scenario, account: &Account, number: u64) {
             sender.wait_for_receipts().await;
         }
     }
-    scenario.settled.borrow_mut().insert(account.device.clone());
+    scenario
+        .settled_devices
+        .borrow_mut()
+        .insert(account.device.clone());
 }
 
 struct Sender<'a> {
     scenario: &'a Scenario,
     account: &'a Account,
     rng: &'a mut StdRng,
-    run: ClientId,
+    client_id: ClientId,
     client_index: usize,
     producer_id: u64,
     /// The producer's last position for each recipient.
@@ -62,7 +65,7 @@ struct Sender<'a> {
     /// Number of messages not yet created.
     remaining: usize,
     /// All sent messages, in order.
-    sent: Vec<SentMessage>,
+    sent_messages: Vec<SentMessage>,
     /// A message held back to be sent after the next one.
     held_back: Option<Send>,
     /// The receipts received during the current watch.
@@ -72,10 +75,10 @@ struct Sender<'a> {
 struct SentMessage {
     send: Send,
     state: State,
-    /// Whether the message's status was known at some point during the current watch, so that
-    /// receipts apply to it. Until then they do not, because a watermark covers only messages that
-    /// were not reported as expired earlier.
-    covered: bool,
+    /// Whether the message's status has been known at some point during the current watch. Only
+    /// then do receipts apply to the message, because a watermark covers only messages that were
+    /// not reported as expired earlier.
+    is_covered_by_watch: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -99,7 +102,7 @@ impl<'a> Sender<'a> {
         rng: &'a mut StdRng,
     ) -> Self {
         Self {
-            run: scenario.recorder.start_client(&account.device, None),
+            client_id: scenario.recorder.start_client(&account.device, None),
             producer_id: rng.random_range(1..u64::MAX),
             positions: BTreeMap::new(),
             scenario,
@@ -107,7 +110,7 @@ impl<'a> Sender<'a> {
             rng,
             client_index,
             remaining: MESSAGES / CLIENTS,
-            sent: Vec::new(),
+            sent_messages: Vec::new(),
             held_back: None,
             watermarks: Watermarks::default(),
         }
@@ -154,9 +157,9 @@ impl<'a> Sender<'a> {
                 self.apply_watermarks(&watermarks.unwrap_or_default(), |_| true);
             }
         }
-        self.scenario
-            .recorder
-            .record(Event::Settled { client: self.run });
+        self.scenario.recorder.record(Event::Settled {
+            client: self.client_id,
+        });
     }
 
     async fn run_session(&mut self, deadline: Instant, is_done: impl Fn(&Self) -> bool) {
@@ -165,8 +168,8 @@ impl<'a> Sender<'a> {
             ..Hello::default()
         };
         let node = self.scenario.pick_node(self.rng);
-        let connected = client::connect(self.scenario, node, self.account, hello).await;
-        let Some((mut conn, welcome)) = connected else {
+        let connection = client::connect(self.scenario, node, self.account, hello).await;
+        let Some((mut conn, welcome)) = connection else {
             return sleep(Duration::from_millis(self.rng.random_range(20..300))).await;
         };
         let sent_at_ms = welcome.server_time_ms;
@@ -201,21 +204,23 @@ impl<'a> Sender<'a> {
     }
 
     fn is_watching(&self) -> bool {
-        let missed = self.scenario.missed_receipts.borrow();
-        self.account.watches_receipts || missed.contains(&self.account.device)
+        let missed_receipts = self.scenario.missed_receipts.borrow();
+        self.account.watches_receipts || missed_receipts.contains(&self.account.device)
     }
 
-    /// Discards the previous watch's receipts, because others may have been missed since.
+    /// Discards the previous watch's receipts, because later receipts may have been missed.
     fn reset_watch(&mut self) {
         self.watermarks = Watermarks::default();
-        self.sent.iter_mut().for_each(|sent| sent.covered = false);
+        self.sent_messages
+            .iter_mut()
+            .for_each(|sent| sent.is_covered_by_watch = false);
     }
 
     /// Moves pending messages to a new producer, keeping their order and ids.
     fn start_new_producer(&mut self) {
         self.producer_id = self.rng.random_range(1..u64::MAX);
         self.positions.clear();
-        for sent in &mut self.sent {
+        for sent in &mut self.sent_messages {
             if sent.state == State::Pending {
                 sent.send.producer_id = self.producer_id;
                 sent.send.position = next_position(&mut self.positions, &sent.send.to);
@@ -241,17 +246,17 @@ impl<'a> Sender<'a> {
         self.remaining -= 1;
         let short_lived = send.ttl_ms > 0;
         self.scenario.recorder.record(Event::Sent {
-            client: self.run,
+            client: self.client_id,
             to: send.to.clone(),
             id: send.id.clone(),
             body: Digest::of(&send.body),
             // Expiry is decided by the nodes' clocks, which may run ahead.
             ttl_ms: short_lived.then(|| send.ttl_ms - CLOCK_ERROR_MAX_MS),
         });
-        self.sent.push(SentMessage {
+        self.sent_messages.push(SentMessage {
             send: send.clone(),
             state: State::Pending,
-            covered: true,
+            is_covered_by_watch: true,
         });
         if self.held_back.is_none() && self.rng.random_bool(REORDER_PROBABILITY) {
             self.held_back = Some(send);
@@ -264,13 +269,15 @@ impl<'a> Sender<'a> {
     }
 
     fn new_message(&mut self, sent_at_ms: u64) -> Send {
-        let others: Vec<&Account> = self
+        let recipients: Vec<&Account> = self
             .scenario
             .accounts
             .iter()
             .filter(|other| other.device.user != self.account.device.user)
             .collect();
-        let to = &others[self.rng.random_range(0..others.len())].device.user;
+        let to = &recipients[self.rng.random_range(0..recipients.len())]
+            .device
+            .user;
         let length = if self.rng.random_bool(OVERSIZE_PROBABILITY) {
             BODY_BYTES_MAX + 1
         } else {
@@ -290,7 +297,7 @@ impl<'a> Sender<'a> {
                 device.user,
                 device.device,
                 self.client_index,
-                self.sent.len()
+                self.sent_messages.len()
             ),
             to: to.clone(),
             producer_id: self.producer_id,
@@ -308,13 +315,13 @@ impl<'a> Sender<'a> {
 
     /// Resends the messages whose state matches `filter`, in order and with the same ids.
     fn resend(&self, conn: &ClientConnection, filter: impl Fn(State) -> bool) {
-        for sent in self.sent.iter().filter(|sent| filter(sent.state)) {
+        for sent in self.sent_messages.iter().filter(|sent| filter(sent.state)) {
             conn.send_frame(client_frame::Frame::Send(sent.send.clone()));
         }
     }
 
-    /// Queries the status of unread messages. Receipts do not apply to them until the responses
-    /// arrive.
+    /// Queries the status of unread messages. Receipts do not apply to these messages until the
+    /// responses arrive.
     fn query_status(&mut self, conn: &ClientConnection) {
         self.reset_watch();
         let is_unread =
@@ -355,7 +362,7 @@ impl<'a> Sender<'a> {
     }
 
     fn handle_send_response(&mut self, response: SendResponse) -> NextAction {
-        let (client, to, id) = (self.run, response.to.clone(), response.id.clone());
+        let (client, to, id) = (self.client_id, response.to.clone(), response.id.clone());
         let Some(index) = self.find(&to, &id) else {
             return self.report_unexpected(&response);
         };
@@ -375,16 +382,18 @@ impl<'a> Sender<'a> {
             return if error.retryable {
                 NextAction::Disconnect
             } else {
-                self.sent[index].state = State::Rejected;
+                self.sent_messages[index].state = State::Rejected;
                 NextAction::Continue
             };
         }
         let cursor = to_message_ref(response.message_ref.expect("an accepted message has a ref"));
-        match self.sent[index].state {
+        match self.sent_messages[index].state {
             State::Accepted(..) => self.scenario.count_event("dedup hit"),
-            _ => self.sent[index].state = State::Accepted(cursor, DeliveryStatus::Accepted),
+            _ => {
+                self.sent_messages[index].state = State::Accepted(cursor, DeliveryStatus::Accepted)
+            }
         }
-        self.sent[index].covered = true;
+        self.sent_messages[index].is_covered_by_watch = true;
         self.scenario.recorder.record(Event::Accepted {
             client,
             to,
@@ -403,20 +412,20 @@ impl<'a> Sender<'a> {
     }
 
     fn find(&self, to: &str, id: &str) -> Option<usize> {
-        let mut sent = self.sent.iter();
+        let mut sent = self.sent_messages.iter();
         sent.position(|sent| sent.send.to == to && sent.send.id == id)
     }
 
     fn apply_watch_receipts(&mut self) {
         let watermarks = std::mem::take(&mut self.watermarks);
-        self.apply_watermarks(&watermarks, |sent| sent.covered);
+        self.apply_watermarks(&watermarks, |sent| sent.is_covered_by_watch);
         self.watermarks = watermarks;
     }
 
     /// Records any status changes implied by `watermarks`.
     fn apply_watermarks(&mut self, watermarks: &Watermarks, filter: impl Fn(&SentMessage) -> bool) {
-        for index in 0..self.sent.len() {
-            let sent = &self.sent[index];
+        for index in 0..self.sent_messages.len() {
+            let sent = &self.sent_messages[index];
             if let State::Accepted(message_ref, _) = sent.state
                 && filter(sent)
                 && let Some(status) = watermarks.status(&sent.send.to, message_ref)
@@ -428,14 +437,14 @@ impl<'a> Sender<'a> {
 
     /// Records a delivery status if it advances the current one.
     fn update_status(&mut self, index: usize, status: DeliveryStatus) {
-        let sent = &mut self.sent[index];
+        let sent = &mut self.sent_messages[index];
         let State::Accepted(message_ref, current) = sent.state else {
             return;
         };
         if current < status {
             sent.state = State::Accepted(message_ref, status);
             self.scenario.recorder.record(Event::ReceiptReceived {
-                client: self.run,
+                client: self.client_id,
                 to: sent.send.to.clone(),
                 id: sent.send.id.clone(),
                 status,
@@ -445,20 +454,23 @@ impl<'a> Sender<'a> {
 
     fn pending_count(&self) -> usize {
         let is_pending = |sent: &&SentMessage| sent.state == State::Pending;
-        self.sent.iter().filter(is_pending).count()
+        self.sent_messages.iter().filter(is_pending).count()
     }
 
     fn awaiting_receipt_count(&self) -> usize {
-        let me = &self.account.device.user;
+        let user = &self.account.device.user;
         let is_awaiting_receipt = |sent: &&SentMessage| match sent.state {
             State::Accepted(_, DeliveryStatus::Accepted) => true,
             State::Accepted(message_ref, DeliveryStatus::Delivered) => self
                 .scenario
                 .recorder
-                .is_read(&sent.send.to, me, message_ref),
+                .is_read(&sent.send.to, user, message_ref),
             _ => false,
         };
-        self.sent.iter().filter(is_awaiting_receipt).count()
+        self.sent_messages
+            .iter()
+            .filter(is_awaiting_receipt)
+            .count()
     }
 
     /// Reports a response that a sender must never get in this simulation.
@@ -473,7 +485,7 @@ impl<'a> Sender<'a> {
     fn report_timeout(&self, description: &str, count: usize) {
         self.scenario.report_violation(format!(
             "{:?} of {} has {count} messages {description} at the deadline",
-            self.run, self.account.device
+            self.client_id, self.account.device
         ));
     }
 }

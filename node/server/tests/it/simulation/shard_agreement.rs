@@ -1,15 +1,16 @@
-//! Checks that shards agree on facts that are stored in two of them (listed in
+//! Checks that shards agree on facts that are stored in two shards (listed in
 //! `shard/recovery/reconcile.rs`).
 
 use std::collections::BTreeSet;
 
 use roost_proto::storage::MembershipRow;
 use roost_state::shard::read::Reader;
-use roost_state::storage::keys::{Home, Key};
+use roost_state::storage::keys::{Key, StatePrefix};
 use roost_state::storage::{Read, value};
 
-/// Returns each fact that only one of its two shards has. The outboxes must be empty.
-pub(super) fn disagreements(shards: &[(&dyn Read, Home)]) -> Vec<String> {
+/// Returns each fact that is stored in only one of the two shards that should have it. The outboxes
+/// must be empty.
+pub(super) fn disagreements(shards: &[(&dyn Read, StatePrefix)]) -> Vec<String> {
     // Both sides format each fact as the same string.
     let (mut first_side, mut second_side) = (BTreeSet::new(), BTreeSet::new());
     let (mut accounts, mut subscriptions) = (BTreeSet::new(), Vec::new());

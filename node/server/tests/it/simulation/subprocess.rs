@@ -115,11 +115,11 @@ pub(crate) fn run_one(plan: Plan, failpoint: Option<&str>) -> Result<RunResult, 
         command.env("ROOST_FAILPOINT", failpoint);
     }
     let mut child = command.spawn().expect("the test binary can be spawned");
-    let started = Instant::now();
+    let started_at = Instant::now();
     let succeeded = loop {
         match child.try_wait().expect("the child can be waited on") {
             Some(status) => break status.success(),
-            None if started.elapsed() > RUN_TIMEOUT => {
+            None if started_at.elapsed() > RUN_TIMEOUT => {
                 let _ = child.kill();
                 let _ = child.wait();
                 break false;
@@ -140,7 +140,7 @@ pub(crate) fn run_one(plan: Plan, failpoint: Option<&str>) -> Result<RunResult, 
         None => Err(format!(
             "seed {} produced no result after {:?}; its output is in {}",
             plan.seed,
-            started.elapsed(),
+            started_at.elapsed(),
             path("log").display()
         )),
     }
@@ -161,16 +161,16 @@ fn randomness_library() -> &'static Path {
             env!("CARGO_MANIFEST_DIR"),
             "/tests/it/simulation/randomness.c"
         );
-        let compiled = Command::new("cc")
+        let compile_status = Command::new("cc")
             .args(["-O2", "-Wall", "-shared", "-fPIC", "-o"])
             .arg(&temp_path)
             .arg(source)
             .status();
         assert!(
-            compiled.is_ok_and(|status| status.success()),
+            compile_status.is_ok_and(|status| status.success()),
             "cc failed to compile {source}"
         );
-        // Another process may be compiling it too.
+        // Rename the finished library into place, because another process may be compiling it too.
         fs::rename(&temp_path, &library).expect("the target directory is writable");
         library
     })

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use roost_base::types::{ReplicaId, ShardId};
+use roost_base::ids::{ReplicaId, ShardId};
 use roost_proto::storage::{ReplicaPlacement, ShardPlacement};
 
 use super::{Node, PlannerInput, Shard, next_leaders, next_moves};
@@ -41,17 +41,19 @@ pub fn initial_placement(
 
 /// Applies moves and leader changes instantaneously until none remain.
 fn converge(nodes: &[Node], shards: &mut [Shard], replication_factor: usize) {
-    let mut next = 1;
+    let mut next_replica_id = 1;
     loop {
         let moves = next_moves(&idle_input(nodes, shards, replication_factor)).into_iter();
-        let moves: BTreeMap<_, _> = moves.map(|(planned, _)| (planned.shard, planned)).collect();
+        let moves: BTreeMap<_, _> = moves
+            .map(|(planned_move, _)| (planned_move.shard, planned_move))
+            .collect();
         if moves.is_empty() {
             break;
         }
         for shard in &mut *shards {
-            if let Some(planned) = moves.get(&shard.shard) {
-                shard.finish_move(planned, ReplicaId(next));
-                next += 1;
+            if let Some(planned_move) = moves.get(&shard.shard) {
+                shard.finish_move(planned_move, ReplicaId(next_replica_id));
+                next_replica_id += 1;
             }
         }
     }

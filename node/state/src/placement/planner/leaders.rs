@@ -3,23 +3,23 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 
 use super::PlannerInput;
 use crate::placement::voters;
 
-/// Returns the preferred leader changes to make now; each returned replica becomes the first of its
-/// shard. Ineligible preferred leaders are replaced immediately. If there are none, each node gives
-/// up at most one leadership per call, until the leader counts of eligible nodes differ by at most
-/// one.
+/// Returns the preferred leader changes to make now; each returned replica moves to the front of
+/// its shard's replica list. Ineligible preferred leaders are replaced immediately. If all
+/// preferred leaders are eligible, each node gives up leadership of at most one shard per call,
+/// until the leader counts of eligible nodes differ by at most one.
 #[must_use]
 pub fn next_leaders(input: &PlannerInput<'_>) -> Vec<(ShardId, ReplicaId)> {
     let mut balancer = LeaderBalancer::new(input);
-    let replaced = balancer.replace_ineligible();
-    if replaced.is_empty() {
+    let changes = balancer.replace_ineligible();
+    if changes.is_empty() {
         return balancer.rebalance();
     }
-    replaced
+    changes
 }
 
 struct LeaderBalancer {
@@ -38,10 +38,10 @@ struct ShardLeadership {
 /// A node that is eligible to lead.
 #[derive(Clone, Default)]
 struct LeaderLoad {
-    /// Number of shards that prefer this node.
+    /// Number of shards whose preferred leader is on this node.
     leader_count: usize,
     /// The subset of those shards whose preferred leader has not changed in this call.
-    transferable: Vec<usize>,
+    transferable_shards: Vec<usize>,
 }
 
 /// The edge by which the search reached a node: the shard whose leadership would move there, its
@@ -50,23 +50,23 @@ type Hop = (usize, ReplicaId, usize);
 
 impl LeaderBalancer {
     fn new(input: &PlannerInput<'_>) -> Self {
-        let mut eligible: Vec<NodeId> = Vec::with_capacity(input.nodes.len());
-        eligible.extend(
+        let mut eligible_nodes: Vec<NodeId> = Vec::with_capacity(input.nodes.len());
+        eligible_nodes.extend(
             input
                 .nodes
                 .iter()
                 .filter(|n| n.is_eligible_leader())
                 .map(|n| n.id),
         );
-        eligible.sort_unstable();
-        let index = |node: NodeId| eligible.binary_search(&node).ok();
-        let leaving: BTreeSet<ReplicaId> =
+        eligible_nodes.sort_unstable();
+        let index = |node: NodeId| eligible_nodes.binary_search(&node).ok();
+        let leaving_replicas: BTreeSet<ReplicaId> =
             input.active_moves.iter().filter_map(|m| m.from).collect();
         let shards = input.shards.iter().map(|shard| {
             let candidates = voters(&shard.replicas)
                 .iter()
                 .skip(1)
-                .filter(|(replica, _)| !leaving.contains(replica));
+                .filter(|(replica, _)| !leaving_replicas.contains(replica));
             ShardLeadership {
                 shard: shard.shard,
                 leader: shard.replicas.first().and_then(|(_, node)| index(*node)),
@@ -77,11 +77,11 @@ impl LeaderBalancer {
         });
         let mut shards: Vec<ShardLeadership> = shards.collect();
         shards.sort_unstable_by_key(|shard| shard.shard);
-        let mut nodes = vec![LeaderLoad::default(); eligible.len()];
+        let mut nodes = vec![LeaderLoad::default(); eligible_nodes.len()];
         for (position, shard) in shards.iter().enumerate() {
             if let Some(leader) = shard.leader {
                 nodes[leader].leader_count += 1;
-                nodes[leader].transferable.push(position);
+                nodes[leader].transferable_shards.push(position);
             }
         }
         Self { shards, nodes }
@@ -89,24 +89,24 @@ impl LeaderBalancer {
 
     fn replace_ineligible(&mut self) -> Vec<(ShardId, ReplicaId)> {
         let nodes = &mut self.nodes;
-        let ineligible = self.shards.iter().filter(|shard| shard.leader.is_none());
-        let replaced = ineligible.filter_map(|shard| {
+        let leaderless_shards = self.shards.iter().filter(|shard| shard.leader.is_none());
+        let changes = leaderless_shards.filter_map(|shard| {
             let candidates = shard.candidates.iter();
             let &(replica, node) = candidates.min_by_key(|(_, node)| nodes[*node].leader_count)?;
             nodes[node].leader_count += 1;
             Some((shard.shard, replica))
         });
-        replaced.collect()
+        changes.collect()
     }
 
-    /// Shifts leaderships along paths of shards, because an overloaded node may share no shard with
-    /// an underloaded one. Each path reduces the sum of the squared leader counts, so this
+    /// Transfers leadership along paths of shards, because an overloaded node may share no shard
+    /// with an underloaded node. Each path reduces the sum of the squared leader counts, so this
     /// converges in a finite number of calls.
     fn rebalance(&mut self) -> Vec<(ShardId, ReplicaId)> {
         let mut changes = Vec::new();
         let mut sources: Vec<usize> = (0..self.nodes.len()).collect();
         sources.sort_by_key(|&node| Reverse(self.nodes[node].leader_count));
-        // Nodes visited by a failed search are useless to later searches, which start from nodes
+        // Nodes visited by a failed search can be skipped by later searches, which start from nodes
         // with an equal or lower leader count.
         let mut visited = vec![None; self.nodes.len()];
         for from in sources {
@@ -124,7 +124,7 @@ impl LeaderBalancer {
                 };
                 changes.push((self.shards[shard].shard, replica));
                 self.nodes[previous]
-                    .transferable
+                    .transferable_shards
                     .retain(|other| *other != shard);
                 to = previous;
             }
@@ -133,7 +133,7 @@ impl LeaderBalancer {
         changes
     }
 
-    /// Finds the nearest node that leads at least two fewer shards.
+    /// Finds the nearest node that leads at least two fewer shards than `from`.
     fn find_target(&self, from: usize, visited: &mut [Option<Hop>]) -> Option<usize> {
         let min_count = self.nodes.iter().map(|node| node.leader_count).min()?;
         if self.nodes[from].leader_count < min_count + 2 {
@@ -141,7 +141,7 @@ impl LeaderBalancer {
         }
         let mut queue = VecDeque::from([from]);
         while let Some(node) = queue.pop_front() {
-            for &shard in &self.nodes[node].transferable {
+            for &shard in &self.nodes[node].transferable_shards {
                 for &(replica, next) in &self.shards[shard].candidates {
                     if next == from || visited[next].is_some() {
                         continue;

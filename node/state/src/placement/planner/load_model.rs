@@ -4,7 +4,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 
 use super::{AdminState, Liveness, Move, PlannerInput};
 use crate::placement::keeps_majority;
@@ -18,16 +18,18 @@ pub(super) struct LoadModel {
     pub(super) zones: Vec<Zone>,
     /// Zones with at least one node that accepts replicas.
     target_zones: Vec<usize>,
-    /// Zones with open nodes, as (lowest load among those nodes, zone) pairs.
-    pub(super) open_zones: BTreeSet<(usize, usize)>,
+    /// Zones with nodes to which a move may start now, as (lowest load among those nodes, zone)
+    /// pairs.
+    pub(super) available_zones: BTreeSet<(usize, usize)>,
     pub(super) replication_factor: usize,
     pub(super) moves_per_node: usize,
-    /// Built lazily, only to break ties: with 1,000 nodes, building it takes longer than everything
-    /// else.
+    /// Built lazily, only to break ties: with 1,000 nodes, building the ring takes longer than the
+    /// rest of the planning.
     ring: OnceCell<Ring>,
 }
 
-/// Weight of a replica in the same outer zone. Outweighs any number of replicas in the same zone.
+/// Crowding weight of a replica in the same outer zone. Outweighs any number of replicas in the
+/// same zone.
 const OUTER_ZONE_WEIGHT: usize = 1 << 10;
 
 /// A node and its projected load.
@@ -49,22 +51,22 @@ pub(super) struct ShardReplicas {
     pub(super) shard: ShardId,
     pub(super) replicas: Vec<(ReplicaId, usize)>,
     pub(super) is_moving: bool,
-    /// Whether a majority of the voters is not lost. Without one, Raft cannot add or remove
+    /// Whether a majority of the voters is not lost. Without a majority, Raft cannot add or remove
     /// replicas.
     pub(super) has_majority: bool,
-    /// Whether a majority of the voters is responding. Without one, the shard's moves wait.
+    /// Whether a majority of the voters is responding. If not, the shard's moves wait.
     pub(super) is_available: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Zone {
-    /// Id of the enclosing zone, which is the index of its first zone. A top-level zone uses its
-    /// own index.
+    /// Id of the enclosing outer zone, which is the index of the first zone within it. A top-level
+    /// zone uses its own index.
     outer: usize,
     /// Number of nodes that accept replicas, including those currently at their move limit.
     pub(super) target_count: usize,
     /// Load and index of each node to which a move may start now.
-    pub(super) open: BTreeSet<(usize, usize)>,
+    pub(super) available_targets: BTreeSet<(usize, usize)>,
 }
 
 /// Counts of replicas that cannot move off their node.
@@ -85,7 +87,7 @@ impl LoadModel {
             shards: Vec::with_capacity(input.shards.len()),
             zones: Vec::new(),
             target_zones: Vec::new(),
-            open_zones: BTreeSet::new(),
+            available_zones: BTreeSet::new(),
             replication_factor: input.replication_factor,
             moves_per_node: input.moves_per_node,
             ring: OnceCell::new(),
@@ -107,15 +109,15 @@ impl LoadModel {
         nodes.sort_unstable_by_key(|node| node.id);
         let (mut names, mut outer_names) = (BTreeMap::new(), BTreeMap::new());
         for node in nodes {
-            let new = self.zones.len();
+            let new_index = self.zones.len();
             let zone = match node.zone.as_str() {
-                "" => new,
-                name => *names.entry(name).or_insert(new),
+                "" => new_index,
+                name => *names.entry(name).or_insert(new_index),
             };
-            if zone == new {
+            if zone == new_index {
                 let outer = match node.zone.split('/').next().unwrap_or_default() {
-                    "" => new,
-                    name => *outer_names.entry(name).or_insert(new),
+                    "" => new_index,
+                    name => *outer_names.entry(name).or_insert(new_index),
                 };
                 self.zones.push(Zone {
                     outer,
@@ -161,11 +163,11 @@ impl LoadModel {
     }
 
     fn add_moves(&mut self, active_moves: &[Move]) {
-        for planned in active_moves {
-            let to = self.index(planned.to);
+        for active_move in active_moves {
+            let to = self.index(active_move.to);
             let shard = self
                 .shards
-                .binary_search_by_key(&planned.shard, |s| s.shard);
+                .binary_search_by_key(&active_move.shard, |s| s.shard);
             let Ok(shard) = shard else { continue };
             let shard = &mut self.shards[shard];
             shard.is_moving = true;
@@ -175,7 +177,7 @@ impl LoadModel {
                 self.nodes[to].incoming += weight;
             }
             let mut replicas = shard.replicas.iter();
-            if let Some((_, from)) = replicas.find(|entry| Some(entry.0) == planned.from) {
+            if let Some((_, from)) = replicas.find(|entry| Some(entry.0) == active_move.from) {
                 self.nodes[*from].load -= 1;
                 self.nodes[*from].outgoing += weight;
             }
@@ -187,19 +189,23 @@ impl LoadModel {
     }
 
     pub(super) fn index(&self, node: NodeId) -> Option<usize> {
-        let found = self.nodes.binary_search_by_key(&node, |node| node.id);
-        found.ok()
+        let position = self.nodes.binary_search_by_key(&node, |node| node.id);
+        position.ok()
     }
 
     /// Returns the nodes of a shard's replicas, excluding the one that is moving.
-    pub(super) fn remaining_nodes(&self, shard: usize, moving: Option<usize>) -> Vec<usize> {
+    pub(super) fn remaining_nodes(
+        &self,
+        shard: usize,
+        moving_replica: Option<usize>,
+    ) -> Vec<usize> {
         let replicas = self.shards[shard].replicas.iter().enumerate();
-        let remaining = replicas.filter(|(entry, _)| Some(*entry) != moving);
-        remaining.map(|(_, (_, node))| *node).collect()
+        let remaining_nodes = replicas.filter(|(entry, _)| Some(*entry) != moving_replica);
+        remaining_nodes.map(|(_, (_, node))| *node).collect()
     }
 
-    /// Returns a score for how crowded a zone is with the given nodes. Sharing the outer zone
-    /// outweighs any amount of sharing the zone itself.
+    /// Returns a score for how crowded a zone is with the given nodes. A node in the same outer
+    /// zone adds more to the score than any number of nodes in the same zone.
     pub(super) fn zone_crowding(&self, nodes: &[usize], zone: usize) -> usize {
         let outer = |zone: usize| self.zones[zone].outer;
         let zones = nodes.iter().map(|node| self.nodes[*node].zone);
@@ -211,9 +217,9 @@ impl LoadModel {
 
     /// Returns the lowest crowding score among the zones that have another node accepting replicas,
     /// or `None` if there is no such zone.
-    pub(super) fn min_zone_crowding(&self, remaining: &[usize]) -> Option<usize> {
+    pub(super) fn min_zone_crowding(&self, remaining_nodes: &[usize]) -> Option<usize> {
         let has_another = |zone: usize| {
-            let local = remaining.iter().map(|node| &self.nodes[*node]);
+            let local = remaining_nodes.iter().map(|node| &self.nodes[*node]);
             let targets = local
                 .filter(|node| node.accepts_replicas && node.zone == zone)
                 .count();
@@ -221,7 +227,7 @@ impl LoadModel {
         };
         let mut min_crowding = None;
         for &zone in &self.target_zones {
-            let local = self.zone_crowding(remaining, zone);
+            let local = self.zone_crowding(remaining_nodes, zone);
             // The replicas occupy only a few zones, so the search usually exits here early.
             if local == 0 {
                 return Some(0);
@@ -245,7 +251,7 @@ impl LoadModel {
         let node = &self.nodes[index];
         if node.accepts_replicas && node.incoming < self.moves_per_node {
             let entry = (node.load, index);
-            self.update_open(node.zone, |open| open.insert(entry));
+            self.update_targets(node.zone, |open| open.insert(entry));
         }
     }
 
@@ -253,34 +259,34 @@ impl LoadModel {
     pub(super) fn close(&mut self, index: usize) {
         let node = &self.nodes[index];
         let entry = (node.load, index);
-        self.update_open(node.zone, |open| open.remove(&entry));
+        self.update_targets(node.zone, |open| open.remove(&entry));
     }
 
-    fn update_open(
+    fn update_targets(
         &mut self,
         index: usize,
         change: impl FnOnce(&mut BTreeSet<(usize, usize)>) -> bool,
     ) {
-        let open = &mut self.zones[index].open;
+        let open = &mut self.zones[index].available_targets;
         if let Some((min_load, _)) = open.first() {
-            self.open_zones.remove(&(*min_load, index));
+            self.available_zones.remove(&(*min_load, index));
         }
         change(open);
         if let Some((min_load, _)) = open.first() {
-            self.open_zones.insert((*min_load, index));
+            self.available_zones.insert((*min_load, index));
         }
     }
 
     /// Whether an active move can still finish.
-    pub(super) fn can_finish(&self, planned: &Move) -> bool {
+    pub(super) fn can_finish(&self, active_move: &Move) -> bool {
         let is_viable = |to: &NodeLoad| {
             to.liveness != Liveness::Down
                 && matches!(to.state, AdminState::Serving | AdminState::Drained)
         };
-        let to = self.index(planned.to);
+        let to = self.index(active_move.to);
         let shard = self
             .shards
-            .binary_search_by_key(&planned.shard, |s| s.shard);
+            .binary_search_by_key(&active_move.shard, |s| s.shard);
         to.is_some_and(|to| is_viable(&self.nodes[to]))
             && shard.is_ok_and(|shard| self.shards[shard].has_majority)
     }

@@ -7,13 +7,13 @@
 //! place unless they must move or a move improves the balance.
 //!
 //! Three invariants always hold. A node has at most one replica of a shard. A new replica goes to a
-//! zone with the fewest replicas of that shard, so no zone gets a second one as long as there are
-//! as many zones as replicas. Within those zones the least loaded node is chosen, and the hash ring
-//! breaks ties.
+//! zone with the fewest replicas of that shard, so no zone gets a second replica as long as there
+//! are as many zones as replicas. Within those zones the least loaded node is chosen, and the hash
+//! ring breaks ties.
 //!
 //! Zones can be nested, like hosts in a data center: `a/1` and `a/2` are two zones in the outer
-//! zone `a`. A new replica then goes to an outer zone with the fewest replicas, and within it to a
-//! zone with the fewest.
+//! zone `a`. A new replica then goes to an outer zone with the fewest replicas, and within that
+//! outer zone to a zone with the fewest replicas.
 
 mod bootstrap;
 mod leaders;
@@ -25,7 +25,7 @@ mod tests;
 pub use bootstrap::initial_placement;
 pub use leaders::next_leaders;
 use load_model::LoadModel;
-use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId};
 
 /// Administrative state of a node, which determines what it may be used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,8 @@ pub enum AdminState {
 /// Whether a node is responding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
-    /// The node responds. A shard can change its membership only if a majority of its nodes do.
+    /// The node responds. A shard can change its membership only if a majority of its nodes
+    /// respond.
     Alive,
     /// The node is not responding, but may be restarting.
     Suspect,
@@ -94,7 +95,7 @@ pub struct Shard {
     pub replicas: Vec<(ReplicaId, NodeId)>,
 }
 
-/// The creation of a new replica of a shard, which replaces an old one.
+/// The creation of a new replica of a shard, optionally replacing an old replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
     /// The shard.
@@ -108,7 +109,7 @@ pub struct Move {
 /// All inputs to a planning decision.
 #[derive(Clone, Copy, Debug)]
 pub struct PlannerInput<'a> {
-    /// The nodes of the cluster. Replicas on other nodes are ignored.
+    /// The nodes of the cluster. Replicas on nodes that are not listed here are ignored.
     pub nodes: &'a [Node],
     /// All shards.
     pub shards: &'a [Shard],
@@ -116,9 +117,9 @@ pub struct PlannerInput<'a> {
     pub active_moves: &'a [Move],
     /// Desired number of replicas per shard.
     pub replication_factor: usize,
-    /// Maximum number of concurrent moves to a node, and likewise from it. Moves from a lost node
-    /// are unlimited because they put no load on it. Moves of shards without a responsive majority
-    /// do not count: they copy nothing and would block others.
+    /// Maximum number of concurrent moves to a node, and likewise from a node. Moves from a lost
+    /// node are unlimited because they put no load on it. Moves of shards without a responsive
+    /// majority do not count: they copy nothing and would block other moves.
     pub moves_per_node: usize,
 }
 
@@ -143,12 +144,14 @@ pub enum Reason {
 #[must_use]
 pub fn next_moves(input: &PlannerInput<'_>) -> Vec<(Move, Reason)> {
     let mut model = LoadModel::new(input);
-    let needs = model.required_moves();
-    if needs.is_empty() {
+    let required_moves = model.required_moves();
+    if required_moves.is_empty() {
         return model.rebalance();
     }
-    let started = needs.into_iter().filter_map(|need| model.start(need));
-    started.collect()
+    let moves = required_moves
+        .into_iter()
+        .filter_map(|required_move| model.start(required_move));
+    moves.collect()
 }
 
 /// Returns the active moves that cannot finish: the target is lost, down, unknown or leaving, or
@@ -159,27 +162,27 @@ pub fn next_cancellations(input: &PlannerInput<'_>) -> Vec<Move> {
     let model = LoadModel::new(input);
     let active_moves = input.active_moves.iter().copied();
     active_moves
-        .filter(|planned| !model.can_finish(planned))
+        .filter(|active_move| !model.can_finish(active_move))
         .collect()
 }
 
 /// Returns an operator-facing explanation of why a node cannot be removed now, or `None` if all its
 /// replicas have a target. The node does not have to be [`AdminState::Leaving`] yet.
 #[must_use]
-pub fn removal_blocker(input: &PlannerInput<'_>, leaving: NodeId) -> Option<String> {
+pub fn removal_blocker(input: &PlannerInput<'_>, node_id: NodeId) -> Option<String> {
     let mut nodes = input.nodes.to_vec();
-    let node = nodes.iter_mut().find(|node| node.id == leaving)?;
+    let node = nodes.iter_mut().find(|node| node.id == node_id)?;
     if node.state != AdminState::Lost {
         node.state = AdminState::Leaving;
     }
     let nodes = nodes.as_slice();
     let model = LoadModel::new(&PlannerInput { nodes, ..*input });
-    let stuck = model.stuck_replicas(leaving);
-    if stuck.without_majority > 0 {
+    let stuck_replicas = model.stuck_replicas(node_id);
+    if stuck_replicas.without_majority > 0 {
         return Some(format!(
             "{} of its replicas cannot move because most replicas of their shards are lost; see \
              `roost shard recover --help`",
-            stuck.without_majority
+            stuck_replicas.without_majority
         ));
     }
     let targets = nodes
@@ -191,23 +194,24 @@ pub fn removal_blocker(input: &PlannerInput<'_>, leaving: NodeId) -> Option<Stri
             "{} of its replicas have nowhere to go: their shards have up to {} replicas, each on \
              a different node. Other nodes currently accepting replicas: {targets}. Add a node, \
              or check that the others are reachable and have free disk space",
-            stuck.without_target, stuck.max_replica_count
+            stuck_replicas.without_target, stuck_replicas.max_replica_count
         )
     };
-    (stuck.without_target > 0).then(reason)
+    (stuck_replicas.without_target > 0).then(reason)
 }
 
 impl Shard {
     /// Applies a finished move: the new replica replaces the old one, or is appended.
-    fn finish_move(&mut self, finished: &Move, replica: ReplicaId) {
+    fn finish_move(&mut self, finished_move: &Move, replica: ReplicaId) {
         let mut replicas = self.replicas.iter_mut();
-        match replicas.find(|entry| Some(entry.0) == finished.from) {
-            Some(old) => *old = (replica, finished.to),
-            None => self.replicas.push((replica, finished.to)),
+        match replicas.find(|entry| Some(entry.0) == finished_move.from) {
+            Some(old) => *old = (replica, finished_move.to),
+            None => self.replicas.push((replica, finished_move.to)),
         }
     }
 
-    /// Moves a replica to the front, preserving the order of the others.
+    /// Moves a replica to the front of the replica list, preserving the order of the other
+    /// replicas.
     fn prefer_leader(&mut self, replica: ReplicaId) {
         if let Some(index) = self.replicas.iter().position(|entry| entry.0 == replica) {
             self.replicas[..=index].rotate_right(1);

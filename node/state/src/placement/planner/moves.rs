@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use roost_base::types::ReplicaId;
+use roost_base::ids::ReplicaId;
 
 use super::load_model::{LoadModel, NodeLoad, ShardReplicas};
 use super::{AdminState, Move, Reason};
@@ -11,7 +11,7 @@ use super::{AdminState, Move, Reason};
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RequiredMove {
     reason: Reason,
-    /// Number of replicas that are not lost. Shards with fewer come first.
+    /// Number of replicas that are not lost. Shards with fewer live replicas come first.
     live_replicas: usize,
     shard: usize,
     /// Index of the replica to replace.
@@ -28,7 +28,7 @@ impl LoadModel {
         required
     }
 
-    /// Returns a shard's most urgent required move, if any node can be its target.
+    /// Returns a shard's most urgent required move, provided that some node can be its target.
     fn required_move(&self, shard: usize) -> Option<RequiredMove> {
         let ShardReplicas {
             replicas,
@@ -81,9 +81,9 @@ impl LoadModel {
         let replicas = &self.shards[shard].replicas;
         (0..replicas.len()).find(|&replica| {
             let node = &self.nodes[replicas[replica].1];
-            let remaining = self.remaining_nodes(shard, Some(replica));
-            let crowding = self.zone_crowding(&remaining, node.zone);
-            let min_crowding = || self.min_zone_crowding(&remaining);
+            let remaining_nodes = self.remaining_nodes(shard, Some(replica));
+            let crowding = self.zone_crowding(&remaining_nodes, node.zone);
+            let min_crowding = || self.min_zone_crowding(&remaining_nodes);
             crowding > 0
                 && node.state == AdminState::Serving
                 && min_crowding().is_some_and(|min_crowding| min_crowding < crowding)
@@ -107,31 +107,31 @@ impl LoadModel {
     /// Starts moves from the most loaded nodes to the least loaded ones, at most one per source
     /// node.
     pub(super) fn rebalance(&mut self) -> Vec<(Move, Reason)> {
-        let mut hosted = vec![Vec::new(); self.nodes.len()];
+        let mut hosted_replicas = vec![Vec::new(); self.nodes.len()];
         for (shard, replicas) in self.shards.iter().enumerate() {
             for (replica, (_, node)) in replicas.replicas.iter().enumerate() {
-                hosted[*node].push((shard, replica));
+                hosted_replicas[*node].push((shard, replica));
             }
         }
         // Preferred leaders move last, because moving one requires a leader transfer.
-        for hosted in &mut hosted {
-            hosted.sort_by_key(|(_, replica)| *replica == 0);
+        for hosted_replicas in &mut hosted_replicas {
+            hosted_replicas.sort_by_key(|(_, replica)| *replica == 0);
         }
         let mut sources: Vec<usize> = (0..self.nodes.len()).collect();
         sources.retain(|&node| self.nodes[node].state == AdminState::Serving);
         sources.sort_by_key(|&node| Reverse(self.nodes[node].load));
         let moves = sources.into_iter().filter_map(|source| {
-            let (min_load, _) = self.open_zones.first()?;
+            let (min_load, _) = self.available_zones.first()?;
             let can_offload =
                 self.nodes[source].load >= min_load + 2 && self.has_outgoing_capacity(source);
-            let mut hosted = hosted[source].iter().filter(|_| can_offload);
-            hosted.find_map(|&(shard, replica)| self.try_offload(source, shard, replica))
+            let mut hosted_replicas = hosted_replicas[source].iter().filter(|_| can_offload);
+            hosted_replicas.find_map(|&(shard, replica)| self.try_offload(source, shard, replica))
         });
         moves.collect()
     }
 
-    /// Moves a replica to a node with at least two fewer replicas, if one exists and the zone
-    /// spread does not get worse.
+    /// Moves a replica to a node with at least two fewer replicas than the source, if there is such
+    /// a node and the spread across zones does not get worse.
     fn try_offload(
         &mut self,
         source: usize,
@@ -142,10 +142,10 @@ impl LoadModel {
         let to = self.choose_target(shard, Some(replica), load_max)?;
         // If no node in the source's zone currently accepts replicas, every other zone may be more
         // crowded.
-        let remaining = self.remaining_nodes(shard, Some(replica));
-        let crowding_of = |node: usize| self.zone_crowding(&remaining, self.nodes[node].zone);
-        let is_even = crowding_of(to) <= crowding_of(source);
-        is_even.then(|| self.record_move(Reason::Balance, shard, Some(replica), to))
+        let remaining_nodes = self.remaining_nodes(shard, Some(replica));
+        let crowding_of = |node: usize| self.zone_crowding(&remaining_nodes, self.nodes[node].zone);
+        let keeps_spread = crowding_of(to) <= crowding_of(source);
+        keeps_spread.then(|| self.record_move(Reason::Balance, shard, Some(replica), to))
     }
 
     fn has_outgoing_capacity(&self, node: usize) -> bool {
@@ -155,8 +155,13 @@ impl LoadModel {
     /// Chooses the target node for a replica: one of the least loaded nodes in the zones with the
     /// fewest replicas. Returns `None` if the shard cannot move now, or if all such nodes have more
     /// than `load_max` replicas.
-    fn choose_target(&self, shard: usize, moving: Option<usize>, load_max: usize) -> Option<usize> {
-        let remaining = self.remaining_nodes(shard, moving);
+    fn choose_target(
+        &self,
+        shard: usize,
+        moving_replica: Option<usize>,
+        load_max: usize,
+    ) -> Option<usize> {
+        let remaining_nodes = self.remaining_nodes(shard, moving_replica);
         let ShardReplicas {
             shard,
             replicas,
@@ -167,23 +172,25 @@ impl LoadModel {
         if *is_moving || !is_available {
             return None;
         }
-        let min_crowding = self.min_zone_crowding(&remaining)?;
+        let min_crowding = self.min_zone_crowding(&remaining_nodes)?;
         let is_new = |node: usize| replicas.iter().all(|replica| replica.1 != node);
-        let mut best: Vec<(usize, usize)> = Vec::new();
-        for &(min_load, zone) in &self.open_zones {
-            // Stop once no later zone can have a better node, or on a tie, which the ring breaks.
-            let best_load = |index: usize| best.get(index).map_or(usize::MAX, |(load, _)| *load);
+        let mut candidates: Vec<(usize, usize)> = Vec::new();
+        for &(min_load, zone) in &self.available_zones {
+            // Stop once no later zone can have a better node, or once two nodes are tied. The ring
+            // breaks ties.
+            let best_load =
+                |index: usize| candidates.get(index).map_or(usize::MAX, |(load, _)| *load);
             if min_load > best_load(0).min(load_max) || min_load == best_load(1) {
                 break;
             }
-            if self.zone_crowding(&remaining, zone) == min_crowding {
-                let open = self.zones[zone].open.iter().copied();
-                best.extend(open.filter(|(_, node)| is_new(*node)).take(2));
-                best.sort_unstable();
+            if self.zone_crowding(&remaining_nodes, zone) == min_crowding {
+                let open = self.zones[zone].available_targets.iter().copied();
+                candidates.extend(open.filter(|(_, node)| is_new(*node)).take(2));
+                candidates.sort_unstable();
             }
         }
-        let &(load, node) = best.first().filter(|(load, _)| *load <= load_max)?;
-        if best.get(1).is_none_or(|other| other.0 > load) {
+        let &(load, node) = candidates.first().filter(|(load, _)| *load <= load_max)?;
+        if candidates.get(1).is_none_or(|other| other.0 > load) {
             return Some(node);
         }
         let mut preference = self
@@ -192,8 +199,8 @@ impl LoadModel {
             .filter_map(|id| self.index(id));
         preference.find(|&node| {
             let zone = self.nodes[node].zone;
-            self.zones[zone].open.contains(&(load, node))
-                && self.zone_crowding(&remaining, zone) == min_crowding
+            self.zones[zone].available_targets.contains(&(load, node))
+                && self.zone_crowding(&remaining_nodes, zone) == min_crowding
                 && is_new(node)
         })
     }
@@ -218,11 +225,11 @@ impl LoadModel {
         self.nodes[to].load += 1;
         self.nodes[to].incoming += 1;
         self.open(to);
-        let planned = Move {
+        let planned_move = Move {
             shard: self.shards[shard].shard,
             from: from.map(|(replica, _)| replica),
             to: self.nodes[to].id,
         };
-        (planned, reason)
+        (planned_move, reason)
     }
 }

@@ -1,10 +1,10 @@
 //! Accounts of an app's own users, and the devices that the app's tokens add.
 //!
 //! A node has already verified the token's signature. The shard checks that the token is still
-//! valid and remembers it for as long as it could be. A token therefore adds only one device, no
-//! matter how many nodes it is presented to.
+//! valid, and records it as used for as long as it could remain valid. A token therefore adds only
+//! one device, no matter how many nodes it is presented to.
 
-use roost_base::types::APP_USER_PREFIX;
+use roost_base::ids::APP_USER_PREFIX;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken, User, outcome};
 use roost_proto::v1::{Code, Error as Rejection};
@@ -37,13 +37,13 @@ pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddAppUser) -> Result<Ou
     };
     let outcome = match &add.device {
         Some(device) => match log_in(ctx, &add.user, user, device)? {
-            Ok(added) => added,
-            Err(unchanged) => return Ok(unchanged),
+            Ok(added_outcome) => added_outcome,
+            Err(early_outcome) => return Ok(early_outcome),
         },
         None => devices::store(ctx, &add.user, user).map(|()| done(false))?,
     };
     if !add.name.is_empty() {
-        let key = Key::Profile(ctx.home(), &add.user);
+        let key = Key::Profile(ctx.prefix(), &add.user);
         let mut profile: Profile = ctx.txn.row(&key)?.unwrap_or_default();
         profile.name.clone_from(&add.name);
         ctx.txn.put_row(&key, &profile);
@@ -64,7 +64,8 @@ pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
     Err(rejection(Code::Unauthenticated, reason))
 }
 
-/// Adds the token's device. The inner error is the outcome for a token that changes nothing.
+/// Adds the token's device. The inner `Err` holds the outcome to return if the login changes
+/// nothing.
 fn log_in(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -78,26 +79,26 @@ fn log_in(
         return Ok(Err(rejected_with(rejection)));
     }
     let now_ms = ctx.now();
-    let mut used = settings::load(ctx, name)?.used_tokens;
-    used.retain(|it| {
-        now_ms.saturating_sub(it.used_ms) <= TOKEN_LIFE_MAX_MS + BACKEND_CLOCK_SKEW_MS
+    let mut used_tokens = settings::load(ctx, name)?.used_tokens;
+    used_tokens.retain(|item| {
+        now_ms.saturating_sub(item.used_ms) <= TOKEN_LIFE_MAX_MS + BACKEND_CLOCK_SKEW_MS
     });
-    let existing = user
+    let existing_outcome = user
         .devices
         .iter()
-        .find(|it| it.key_hash == token_device.key_hash);
-    let existing = existing.map(|device| devices::device_outcome(&user, device));
-    if let Some(previous) = used
+        .find(|item| item.key_hash == token_device.key_hash);
+    let existing_outcome = existing_outcome.map(|device| devices::device_outcome(&user, device));
+    if let Some(used_token) = used_tokens
         .iter()
-        .find(|it| it.token_hash == token_device.token_hash)
+        .find(|item| item.token_hash == token_device.token_hash)
     {
         let reason = "the token was already used for another device; each login needs a new token";
-        let duplicate = existing.filter(|_| previous.key_hash == token_device.key_hash);
+        let duplicate = existing_outcome.filter(|_| used_token.key_hash == token_device.key_hash);
         return Ok(Err(
             duplicate.unwrap_or_else(|| rejected(Code::Forbidden, reason))
         ));
     }
-    if used.len() >= USED_TOKENS_MAX {
+    if used_tokens.len() >= USED_TOKENS_MAX {
         let reason = "too many recent logins for this user";
         return Ok(Err(rejected_with(retry_later(
             Code::TooManyRequests,
@@ -110,17 +111,18 @@ fn log_in(
         key_hash: token_device.key_hash.clone(),
         ..AddDevice::default()
     };
-    let outcome = existing.map_or_else(|| devices::add_to_account(ctx, user, &add, true), Ok)?;
+    let outcome =
+        existing_outcome.map_or_else(|| devices::add_to_account(ctx, user, &add, true), Ok)?;
     if let Some(outcome::Outcome::Rejected(_)) = outcome.outcome {
         return Ok(Err(outcome));
     }
-    used.push(UsedToken {
+    used_tokens.push(UsedToken {
         token_hash: token_device.token_hash.clone(),
         key_hash: add.key_hash,
         used_ms: now_ms,
     });
     let mut row = settings::load(ctx, name)?;
-    row.used_tokens = used;
+    row.used_tokens = used_tokens;
     settings::put(ctx, name, &row);
     Ok(Ok(outcome))
 }

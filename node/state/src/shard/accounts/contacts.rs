@@ -1,15 +1,15 @@
 //! Contact lists (RFC 6121) and user profiles.
 //!
-//! Two users each have an entry for the other, often in different shards. When one of them
+//! Each of two contacts has an entry for the other, often in different shards. When a user
 //! requests, approves or cancels a presence subscription, the action updates their own entry,
 //! travels through the outbox, and then updates the peer's entry.
 
 use std::mem::take;
 
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{
-    AccountRow, Outcome, SetContact, SetProfile, Subscribe, SubscriptionChange, User,
+    AccountSettings, Outcome, SetContact, SetProfile, Subscribe, SubscriptionChange, User,
 };
 use roost_proto::v1::{Code, Contact, Subscription};
 
@@ -113,15 +113,15 @@ pub(crate) fn handle_subscription(
     Ok(true)
 }
 
-/// Reconciles a user's entry with the entry that the peer (`theirs.user`) has for the user. The
+/// Reconciles a user's entry with the entry that the peer (`peer_entry.user`) has for the user. The
 /// peer is notified to drop any subscription or request that the user's entry lacks, and the peer's
 /// pending request is replayed. Returns false if the account does not exist.
 pub(crate) fn reconcile(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
-    theirs: &Contact,
+    peer_entry: &Contact,
 ) -> Result<bool, Error> {
-    let peer = &theirs.user;
+    let peer = &peer_entry.user;
     if !ctx.owns(name) || !UserId::is_valid(peer) {
         return Ok(false);
     }
@@ -131,19 +131,19 @@ pub(crate) fn reconcile(
     if settings::has_blocked(ctx, name, &user, peer)? {
         return Ok(true);
     }
-    let ours = load_contact(ctx, name, peer)?;
+    let own_entry = load_contact(ctx, name, peer)?;
     let mut replies = Vec::new();
-    if theirs.is_subscribed && !ours.is_subscriber {
+    if peer_entry.is_subscribed && !own_entry.is_subscriber {
         replies.push(Subscription::Unsubscribed);
     }
     // If the user's request is still pending, the check in the other direction replays it.
-    let is_stale = theirs.is_subscriber && !ours.is_subscribed || theirs.is_pending_in;
-    if is_stale && !ours.is_pending_out {
+    let is_stale = peer_entry.is_subscriber && !own_entry.is_subscribed || peer_entry.is_pending_in;
+    if is_stale && !own_entry.is_pending_out {
         replies.push(Subscription::Unsubscribe);
     }
-    // If the outbox is full, the entries stay inconsistent until either user changes theirs.
+    // If the outbox is full, the entries stay inconsistent until either user changes their entry.
     outbox::enqueue_subscription(ctx, name, peer, &replies)?;
-    if !theirs.is_pending_out {
+    if !peer_entry.is_pending_out {
         return Ok(true);
     }
     let request = SubscriptionChange {
@@ -161,7 +161,7 @@ pub(crate) fn set_profile(
     if let Err(rejection) = settings::authorize_device(ctx, &set.user, set.by_device)? {
         return Ok(rejection);
     }
-    let key = Key::Profile(ctx.home(), &set.user);
+    let key = Key::Profile(ctx.prefix(), &set.user);
     match &set.profile {
         Some(profile) if *profile != Profile::default() => ctx.txn.put_row(&key, profile),
         _ => ctx.txn.delete_row(&key),
@@ -212,7 +212,7 @@ fn commit_change(
 }
 
 fn load_contact(ctx: &ApplyContext<'_, '_>, name: &str, peer: &str) -> Result<Contact, Error> {
-    let contact = ctx.txn.row(&Key::Contact(ctx.home(), name, peer))?;
+    let contact = ctx.txn.row(&Key::Contact(ctx.prefix(), name, peer))?;
     Ok(contact.unwrap_or_default())
 }
 
@@ -221,7 +221,7 @@ fn load_contact(ctx: &ApplyContext<'_, '_>, name: &str, peer: &str) -> Result<Co
 fn updated_counts(
     ctx: &ApplyContext<'_, '_>,
     change: &ContactChange<'_>,
-) -> Result<Option<AccountRow>, Error> {
+) -> Result<Option<AccountSettings>, Error> {
     let mut row = settings::load(ctx, change.name)?;
     if let Some(count) = counter_for(&mut row, &change.before) {
         *count -= 1;
@@ -235,7 +235,7 @@ fn updated_counts(
 }
 
 /// Returns the counter that an entry belongs to, or `None` if the entry needs no row.
-fn counter_for<'r>(row: &'r mut AccountRow, contact: &Contact) -> Option<&'r mut u32> {
+fn counter_for<'r>(row: &'r mut AccountSettings, contact: &Contact) -> Option<&'r mut u32> {
     match (contact.is_listed, contact.is_pending_in) {
         (true, _) => Some(&mut row.contacts),
         (false, true) => Some(&mut row.subscription_requests),
@@ -248,7 +248,7 @@ fn counter_for<'r>(row: &'r mut AccountRow, contact: &Contact) -> Option<&'r mut
 fn store(
     ctx: &mut ApplyContext<'_, '_>,
     change: ContactChange<'_>,
-    counts: &AccountRow,
+    counts: &AccountSettings,
     action: Subscription,
 ) -> Result<(), Error> {
     let ContactChange {
@@ -262,7 +262,7 @@ fn store(
         return Ok(());
     }
     settings::put(ctx, name, counts);
-    let key = Key::Contact(ctx.home(), name, peer);
+    let key = Key::Contact(ctx.prefix(), name, peer);
     if after.is_listed || after.is_pending_in {
         ctx.txn.put_row(&key, &after)
     } else {

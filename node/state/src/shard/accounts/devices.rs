@@ -1,15 +1,15 @@
 //! The devices of an account.
 //!
-//! A device added with a link code or by another device joins an existing account. An
-//! administrator's command also creates the account. Registering a phone number replaces all
-//! devices, and the new device receives the queued messages.
+//! A device that is added with a link code or by another device joins an existing account. An
+//! administrator's command also creates the account if needed. Registering a phone number replaces
+//! all devices, and the new device receives the queued messages.
 //!
 //! While a user has multiple devices, a job checks for devices that have been offline for a long
-//! time. Otherwise entries would be retained for such a device until they expire.
+//! time. Otherwise entries would be retained for those devices until the entries expire.
 
 use roost_proto::storage::{
-    AccountRow, AddDevice, Device, DeviceOutcome, Outcome, Register, RemoveDevice, RenameDevice,
-    TouchDevice, User, job, outcome,
+    AccountSettings, AddDevice, Device, DeviceOutcome, Outcome, Register, RemoveDevice,
+    RenameDevice, TouchDevice, User, job, outcome,
 };
 use roost_proto::v1::Code;
 
@@ -19,7 +19,7 @@ use crate::shard::engine::effects::UserUsage;
 use crate::shard::engine::rejection::{done, rejected, rejected_with};
 use crate::shard::engine::timers;
 use crate::shard::queue::notices::DeviceChange;
-use crate::shard::queue::{acks, delivery_receipts, notices, receipts};
+use crate::shard::queue::{acks, delivery_tracking, notices, receipt_inbox};
 use crate::storage::Error;
 
 /// Adds a device. Retrying with the same key returns the same outcome.
@@ -30,8 +30,9 @@ pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddDevice) -> Result<Out
     }
 }
 
-/// Adds a device to the given account. If the account is full, a device added `by_token` replaces
-/// the least recently seen one, because the user may have no other device from which to remove it.
+/// Adds a device to the given account. If the account is at its device limit, a device added
+/// `by_token` replaces the least recently seen device, because the user may have no other device
+/// from which to remove it.
 pub(crate) fn add_to_account(
     ctx: &mut ApplyContext<'_, '_>,
     mut user: User,
@@ -41,7 +42,7 @@ pub(crate) fn add_to_account(
     if user
         .devices
         .iter()
-        .any(|existing| existing.name == add.name)
+        .any(|other_device| other_device.name == add.name)
     {
         return Ok(rejected(
             Code::AlreadyExists,
@@ -68,7 +69,7 @@ pub(crate) fn add_to_account(
         let seq = user.next_seq;
         notices::notify_device_change(ctx, &add.user, &mut user, &device, DeviceChange::Added)?;
         if user.next_seq > seq {
-            delivery_receipts::skip_newest(&mut user, seq);
+            delivery_tracking::skip_newest(&mut user, seq);
         }
     }
     // An additional device receives only undelivered entries. The first device receives everything
@@ -91,21 +92,21 @@ pub(crate) fn replace_all(
     mut user: User,
 ) -> Result<Outcome, Error> {
     let name = &register.user;
-    let replaced = std::mem::take(&mut user.devices);
-    for device in &replaced {
+    let old_devices = std::mem::take(&mut user.devices);
+    for device in &old_devices {
         ctx.close_sessions(name, device.device, Code::RegisteredElsewhere);
         pubsub::remove_device(ctx, name, device.device)?;
         push_targets::remove_device(ctx, name, device)?;
     }
-    settings::record_former_devices(ctx, name, &replaced, Code::RegisteredElsewhere)?;
+    settings::record_former_devices(ctx, name, &old_devices, Code::RegisteredElsewhere)?;
     settings::revoke_link(ctx, name)?;
     let mut device = new_device(ctx, &mut user, &register.name, &register.key_hash);
     device.server_key.clone_from(&register.server_key);
-    let revisions = replaced.iter().map(|device| device.receipt_revision);
+    let revisions = old_devices.iter().map(|device| device.receipt_revision);
     device.receipt_revision = revisions.min().unwrap_or(0);
     let outcome = device_outcome(&user, &device);
     user.devices.push(device);
-    for device in &replaced {
+    for device in &old_devices {
         notices::notify_device_change(ctx, name, &mut user, device, DeviceChange::Removed)?;
     }
     store(ctx, name, user)?;
@@ -172,7 +173,7 @@ pub(crate) fn rename(
 /// its user just went offline.
 pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Result<Outcome, Error> {
     if touch.has_left && ctx.device(&touch.user, touch.device)?.is_some() {
-        let row = AccountRow {
+        let row = AccountSettings {
             last_seen_ms: ctx.now(),
             ..settings::load(ctx, &touch.user)?
         };
@@ -201,14 +202,14 @@ pub(crate) fn remove_idle(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<
     let is_idle = |device: &Device| {
         Some(recency(device)) != newest && idle_deadline_ms(ctx, device) <= ctx.now()
     };
-    let idle: Vec<Device> = user
+    let idle_devices: Vec<Device> = user
         .devices
         .extract_if(.., |device| is_idle(device))
         .collect();
-    if idle.is_empty() {
+    if idle_devices.is_empty() {
         store(ctx, name, user)
     } else {
-        finish_removal(ctx, name, user, &idle, Some(DeviceChange::WasIdle))
+        finish_removal(ctx, name, user, &idle_devices, Some(DeviceChange::WasIdle))
     }
 }
 
@@ -221,25 +222,32 @@ fn remove_oldest(
     let recency = |device: &Device| (device.last_seen_day, device.device);
     let oldest = user.devices.iter().map(recency).min();
     let is_oldest = |device: &mut Device| Some(recency(device)) == oldest;
-    let removed: Vec<Device> = user.devices.extract_if(.., is_oldest).collect();
-    finish_removal(ctx, name, user, &removed, Some(DeviceChange::WasIdle))?;
+    let removed_devices: Vec<Device> = user.devices.extract_if(.., is_oldest).collect();
+    finish_removal(
+        ctx,
+        name,
+        user,
+        &removed_devices,
+        Some(DeviceChange::WasIdle),
+    )?;
     Ok(ctx
         .account(name)?
         .expect("`finish_removal` stored the user"))
 }
 
-/// Returns the account that a new device joins, or the command's outcome if it joins none.
+/// Returns the account that a new device joins, or the command's outcome if no device is to be
+/// added.
 fn resolve_account(
     ctx: &mut ApplyContext<'_, '_>,
     add: &AddDevice,
 ) -> Result<Result<User, Outcome>, Error> {
     let account = ctx.account(&add.user)?;
-    let existing = account.as_ref().and_then(|user| {
+    let existing_outcome = account.as_ref().and_then(|user| {
         let is_same = |device: &&Device| device.name == add.name && device.key_hash == add.key_hash;
         Some(device_outcome(user, user.devices.iter().find(is_same)?))
     });
-    if let Some(existing) = existing {
-        return Ok(Err(existing));
+    if let Some(existing_outcome) = existing_outcome {
+        return Ok(Err(existing_outcome));
     }
     if add.by_device != 0 {
         return settings::authorize_management(ctx, &add.user, add.by_device);
@@ -265,10 +273,10 @@ fn finish_removal(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     mut user: User,
-    removed: &[Device],
+    removed_devices: &[Device],
     change: Option<DeviceChange>,
 ) -> Result<(), Error> {
-    for device in removed {
+    for device in removed_devices {
         ctx.close_sessions(name, device.device, Code::Unauthenticated);
         pubsub::remove_device(ctx, name, device.device)?;
         push_targets::remove_device(ctx, name, device)?;
@@ -284,7 +292,7 @@ fn finish_removal(
     acks::settle(ctx, name, &mut user)?;
     let first_pending_seq = user.done_seq + 1;
     acks::remove_copies(ctx, name, &mut user, first_pending_seq)?;
-    receipts::start_trim(ctx, name, &mut user)?;
+    receipt_inbox::start_trim(ctx, name, &mut user)?;
     store(ctx, name, user)
 }
 
@@ -314,17 +322,17 @@ pub(crate) fn store(
     name: &str,
     mut user: User,
 ) -> Result<(), Error> {
-    let before = ctx.account(name)?;
-    if before.is_none() {
+    let previous = ctx.account(name)?;
+    if previous.is_none() {
         ctx.applied.accounts += 1;
         erasure::clear_tombstone(ctx, name, &user)?;
     }
-    let before = before.map_or(0, |user| user.devices.len());
+    let previous = previous.map_or(0, |user| user.devices.len());
     let devices = user.devices.len();
-    if devices > before {
+    if devices > previous {
         ctx.effects.users.push(UserUsage::Devices(devices));
     }
-    if (before > 1) != (devices > 1) {
+    if (previous > 1) != (devices > 1) {
         ctx.reattach(name);
     }
     schedule_idle_check(ctx, name, &mut user);

@@ -5,21 +5,21 @@
 //! hash and are deleted when they expire. The user id itself remains only in messages and receipts
 //! that other users have not fetched yet.
 
-use roost_proto::storage::{AccountRow, FormerAccount, User};
+use roost_proto::storage::{AccountSettings, FormerAccount, User};
 
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 use crate::storage::keys::{self, Key};
 
-/// Deletes everything stored under the user's id. Entries and receipts are already gone, because
-/// they are counted and their senders must be notified.
+/// Deletes everything stored under the user's id. Entries and receipts have already been deleted
+/// separately, because they are counted and their senders must be notified.
 pub(crate) fn erase(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &User) -> Result<(), Error> {
-    let home = ctx.home();
-    let account: Option<AccountRow> = ctx.txn.row(&Key::AccountRow(home, name))?;
-    ctx.txn.delete_hot::<User>(&Key::User(home, name));
-    // Use range deletes, because the store purges deleted ranges from its files within a stated
+    let prefix = ctx.prefix();
+    let account: Option<AccountSettings> = ctx.txn.row(&Key::AccountSettings(prefix, name))?;
+    ctx.txn.delete_hot::<User>(&Key::User(prefix, name));
+    // Use range deletes, because the store purges deleted ranges from its files within a guaranteed
     // deadline.
-    for range in keys::rows_of_user(home, name) {
+    for range in keys::rows_of_user(prefix, name) {
         ctx.txn.delete_range(range);
     }
     let tombstone = FormerAccount {
@@ -28,7 +28,7 @@ pub(crate) fn erase(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &User) -> 
         next_revision: user.next_revision,
         lookups_full_ms: account.map_or(0, |account| account.lookups_full_ms),
     };
-    let key = Key::FormerAccount(home, ctx.user_hash(name));
+    let key = Key::FormerAccount(prefix, ctx.user_hash(name));
     ctx.txn.put_row(&key, &tombstone);
     Ok(())
 }
@@ -38,21 +38,22 @@ pub(crate) fn was_erased(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<bool,
     Ok(load_tombstone(ctx, name)?.is_some())
 }
 
-/// Returns the row for a new account, continuing the numbering of any erased one. Call
-/// [`clear_tombstone`] when storing the row. An account lost in a recovery may have used the
-/// numbers that follow the tombstone's.
+/// Returns the row for a new account, continuing the numbering of any erased account with the same
+/// id. Call [`clear_tombstone`] when storing the row. Numbers skipped by recoveries are also
+/// avoided, because an account lost in a recovery may have used the numbers that follow those in
+/// the tombstone.
 pub(crate) fn new_user(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<User, Error> {
     let tombstone = load_tombstone(ctx, name)?.unwrap_or_default();
-    let first = ctx.applied.skipped_numbers;
+    let skipped_numbers = ctx.applied.skipped_numbers;
     Ok(User {
-        incarnation: tombstone.incarnation.max(first) + 1,
+        incarnation: tombstone.incarnation.max(skipped_numbers) + 1,
         next_device: tombstone
             .next_device
             .max(ctx.applied.skipped_devices)
             .max(1),
         next_seq: 1,
         // Revisions do not restart at 1, because receipt acks carry no incarnation.
-        next_revision: tombstone.next_revision.max(first).max(1),
+        next_revision: tombstone.next_revision.max(skipped_numbers).max(1),
         ..User::default()
     })
 }
@@ -69,19 +70,19 @@ pub(crate) fn clear_tombstone(
     let lookups_full_ms =
         load_tombstone(ctx, name)?.map_or(0, |tombstone| tombstone.lookups_full_ms);
     if lookups_full_ms > ctx.now() {
-        let key = Key::AccountRow(ctx.home(), name);
-        let account = AccountRow {
+        let key = Key::AccountSettings(ctx.prefix(), name);
+        let account = AccountSettings {
             lookups_full_ms,
             ..ctx.txn.row(&key)?.unwrap_or_default()
         };
         ctx.txn.put_row(&key, &account);
     }
-    let key = Key::FormerAccount(ctx.home(), ctx.user_hash(name));
+    let key = Key::FormerAccount(ctx.prefix(), ctx.user_hash(name));
     ctx.txn.delete_row(&key);
     Ok(())
 }
 
 fn load_tombstone(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Option<FormerAccount>, Error> {
     ctx.txn
-        .row(&Key::FormerAccount(ctx.home(), ctx.user_hash(name)))
+        .row(&Key::FormerAccount(ctx.prefix(), ctx.user_hash(name)))
 }

@@ -2,10 +2,10 @@
 //!
 //! Device numbers are never reused, even after an account is removed and recreated. Recreating an
 //! account increments its incarnation and starts a new queue. The rows of a removed account are
-//! deleted in bounded steps. After that, only these numbers remain, under a hash of the user id
-//! ([`erasure`]), and the account can be recreated.
+//! deleted in bounded steps. After that, only a tombstone with these numbers remains, under a hash
+//! of the user id ([`erasure`]), and the account can be recreated.
 
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_proto::storage::{Outcome, RemoveAccount, Trim, User};
 use roost_proto::v1::Code;
 
@@ -15,11 +15,12 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected, rejected_with};
 use crate::shard::engine::{outbox, timers};
 use crate::shard::groups::memberships;
-use crate::shard::queue::{acks, cleanup_schedule, delivery_receipts, receipts};
+use crate::shard::queue::{acks, cleanup_schedule, delivery_tracking, receipt_inbox};
 use crate::storage::Error;
 
 /// Returns the account to which an administrator or a phone number's owner adds a device, or a new
-/// incarnation if there is none. Any earlier account with the same id must be fully deleted first.
+/// incarnation if the account does not exist. Any earlier account with the same id must be fully
+/// deleted first.
 pub(crate) fn get_or_create(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -37,8 +38,8 @@ pub(crate) fn get_or_create(
     })
 }
 
-/// Removes an account and all its data. Senders of undelivered messages are notified that those
-/// have expired.
+/// Removes an account and all its data. Senders of undelivered messages are notified that their
+/// messages have expired.
 pub(crate) fn remove_account(
     ctx: &mut ApplyContext<'_, '_>,
     remove: &RemoveAccount,
@@ -60,8 +61,9 @@ pub(crate) fn remove_account(
     }
     if remove.by_device != 0 {
         let code = &remove.current_hash;
-        let verified = settings::verify_lock(ctx, &remove.user, &user, code, LockPurpose::Change)?;
-        if let Err(rejection) = verified {
+        let verification =
+            settings::verify_lock(ctx, &remove.user, &user, code, LockPurpose::Change)?;
+        if let Err(rejection) = verification {
             return Ok(rejected_with(rejection));
         }
     }
@@ -134,14 +136,14 @@ fn run_cleanup(
     name: &str,
     user: &mut User,
 ) -> Result<CleanupStatus, Error> {
-    let before = user.clone();
+    let old_user = user.clone();
     acks::trim_entries(ctx, name, user)?;
-    let receipts_trimmed = receipts::trim(ctx, name, user)?;
-    delivery_receipts::report_delivered(ctx, name, user)?;
+    let receipts_trimmed = receipt_inbox::trim(ctx, name, user)?;
+    delivery_tracking::report_delivered(ctx, name, user)?;
     Ok(if receipts_trimmed && acks::is_settled(user) {
         CleanupStatus::Done
-    } else if receipts_trimmed && *user == before {
-        // The step made no progress, so repeating it would not either.
+    } else if receipts_trimmed && *user == old_user {
+        // The step made no progress, so repeating it would not help.
         CleanupStatus::Blocked
     } else {
         CleanupStatus::More

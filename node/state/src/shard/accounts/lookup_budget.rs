@@ -1,16 +1,17 @@
-//! The lookup budget, which limits how many user ids a user can test for an account.
+//! The lookup budget, which limits the number of user ids for which a user can check whether an
+//! account exists.
 //!
-//! Each peer is charged only once, so looking up an address book again, or creating groups from it,
-//! is free. The budget is part of the replicated state, because every new leader would otherwise
-//! refill it.
+//! The user is charged only once per peer, so looking up an address book again, or creating groups
+//! from it, is free. The budget is part of the replicated state, because every new leader would
+//! otherwise refill it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use roost_base::admission::LOOKUPS;
+use roost_base::admission_policy::LOOKUPS;
 use roost_base::auth::ClusterSecret;
-use roost_base::limits::Gcra;
-use roost_proto::storage::{AccountRow, LookUp, Lookups, Outcome};
+use roost_base::rate_limits::Gcra;
+use roost_proto::storage::{AccountSettings, LookUp, Lookups, Outcome};
 use roost_proto::v1::{Code, Error as Rejection};
 
 use super::settings;
@@ -19,8 +20,8 @@ use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Maximum number of already charged peers tracked per user, at 8 bytes each. Beyond this limit the
-/// oldest are dropped.
+/// Maximum number of already charged peers tracked per user, at 8 bytes each. Beyond this limit,
+/// the oldest peers are dropped.
 const CHARGED_PEERS_MAX: usize = 8_192;
 
 /// Returns the hash under which `peer` is recorded for `user`.
@@ -29,9 +30,9 @@ pub fn lookup_hash(secret: &ClusterSecret, user: &str, peer: &str) -> u64 {
     secret.hash_u64("lookup", &[user.as_bytes(), peer.as_bytes()])
 }
 
-/// Returns the time until the budget allows one more lookup; 0 if it does now.
+/// Returns the time until the budget allows one more lookup; 0 if a lookup is allowed now.
 #[must_use]
-pub fn lookup_wait_ms(account: &AccountRow, now_ms: u64) -> u64 {
+pub fn lookup_wait_ms(account: &AccountSettings, now_ms: u64) -> u64 {
     let now = Duration::from_millis(now_ms);
     let wait = budget(account).wait(now, LOOKUPS.unit_cost, LOOKUPS.burst);
     wait.as_millis() as u64
@@ -47,21 +48,21 @@ pub fn too_many_lookups(wait_ms: u64) -> Rejection {
     }
 }
 
-/// Charges the user for each peer that has not been charged yet.
+/// Charges the user for each peer that they have not been charged for yet.
 pub(crate) fn look_up(ctx: &mut ApplyContext<'_, '_>, lookup: &LookUp) -> Result<Outcome, Error> {
     if ctx.account(&lookup.user)?.is_none() {
         return Ok(rejected(Code::NotFound, "no such account"));
     }
-    let key = Key::Lookups(ctx.home(), &lookup.user);
+    let key = Key::Lookups(ctx.prefix(), &lookup.user);
     let mut row: Lookups = ctx.txn.row(&key)?.unwrap_or_default();
-    let mut new: BTreeSet<u64> = lookup.peers.iter().copied().collect();
-    for charged in &row.peers {
-        new.remove(charged);
+    let mut new_peers: BTreeSet<u64> = lookup.peers.iter().copied().collect();
+    for peer in &row.peers {
+        new_peers.remove(peer);
     }
     let mut account = settings::load(ctx, &lookup.user)?;
     let wait_before_ms = lookup_wait_ms(&account, ctx.now());
-    if !new.is_empty() {
-        let (mut budget, cost) = (budget(&account), LOOKUPS.cost(new.len()));
+    if !new_peers.is_empty() {
+        let (mut budget, cost) = (budget(&account), LOOKUPS.cost(new_peers.len()));
         let now = Duration::from_millis(ctx.now());
         if lookup.has_happened {
             budget.charge(now, cost);
@@ -70,7 +71,7 @@ pub(crate) fn look_up(ctx: &mut ApplyContext<'_, '_>, lookup: &LookUp) -> Result
         }
         account.lookups_full_ms = budget.0.as_millis() as u64;
         settings::put(ctx, &lookup.user, &account);
-        row.peers.extend(new);
+        row.peers.extend(new_peers);
         let excess = row.peers.len().saturating_sub(CHARGED_PEERS_MAX);
         row.peers.drain(..excess);
         ctx.txn.put_row(&key, &row);
@@ -87,6 +88,6 @@ pub(crate) fn look_up(ctx: &mut ApplyContext<'_, '_>, lookup: &LookUp) -> Result
     })
 }
 
-fn budget(account: &AccountRow) -> Gcra<Duration> {
+fn budget(account: &AccountSettings) -> Gcra<Duration> {
     Gcra(Duration::from_millis(account.lookups_full_ms))
 }

@@ -2,9 +2,11 @@
 //! replicated state (`roost_cluster::blobs`).
 
 use bytes::Bytes;
-use roost_base::types::UserHash;
+use roost_base::ids::UserHash;
 use roost_proto::storage::change_media::Step as Change;
-use roost_proto::storage::{AccountRow, ChangeMedia, DeviceName, Media, Outcome, SentFile, job};
+use roost_proto::storage::{
+    AccountSettings, ChangeMedia, DeviceName, Media, Outcome, SentFile, job,
+};
 use roost_proto::v1::{Code, Envelope, Relation};
 
 use super::settings;
@@ -15,7 +17,7 @@ use crate::shard::queue::message_index;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// Minimum size charged for a file, because each takes a row and a block on every disk.
+/// Minimum size charged for a file, because each file takes up a row and a block on every disk.
 const CHARGED_BYTES_MIN: u64 = 64 << 10;
 
 /// Maximum duration of an upload.
@@ -29,8 +31,8 @@ const RELEASED_MAX: usize = 8_192;
 const PASS_FILES_MAX: usize = 1_024;
 
 /// File expiry times are rounded up to a granularity of one second, plus one second per MiB of the
-/// user's files, up to ten minutes. This avoids rescanning a large set of files for each one that
-/// expires.
+/// user's files, up to ten minutes. This avoids rescanning a large set of files each time one of
+/// them expires.
 const ROUNDING_MS: u64 = 1_000;
 const ROUNDING_SECONDS_MAX: u64 = 10 * 60;
 
@@ -43,9 +45,9 @@ pub(crate) fn change(
     if let Err(rejection) = settings::authorize_device(ctx, user, change.by_device)? {
         return Ok(rejection);
     }
-    let key = Key::Media(ctx.home(), user, id);
-    let existing: Option<Media> = ctx.txn.row(&key)?;
-    match (&change.step, existing) {
+    let key = Key::Media(ctx.prefix(), user, id);
+    let stored_media: Option<Media> = ctx.txn.row(&key)?;
+    match (&change.step, stored_media) {
         (Some(Change::Begin(media)), None) => {
             let mut account = settings::load(ctx, user)?;
             account.media_bytes = account.media_bytes.saturating_add(charged_bytes(media));
@@ -67,12 +69,12 @@ pub(crate) fn change(
             schedule_expiry_by(ctx, user, &mut account, media.expires_ms);
             settings::put(ctx, user, &account);
         }
-        (Some(Change::Complete(digest)), Some(existing)) if !existing.is_complete => {
+        (Some(Change::Complete(digest)), Some(stored_media)) if !stored_media.is_complete => {
             let media = Media {
                 digest: digest.clone(),
                 is_complete: true,
-                expires_ms: ctx.now().saturating_add(existing.ttl_ms),
-                ..existing
+                expires_ms: ctx.now().saturating_add(stored_media.ttl_ms),
+                ..stored_media
             };
             ctx.txn.put_row(&key, &media);
             let mut account = settings::load(ctx, user)?;
@@ -80,8 +82,8 @@ pub(crate) fn change(
             settings::put(ctx, user, &account);
         }
         (Some(Change::Complete(_)), None) => return Ok(rejected(Code::NotFound, "no such file")),
-        (Some(Change::Share(reader)), Some(existing)) => {
-            if !existing.reader.is_empty() && existing.reader != *reader {
+        (Some(Change::Share(reader)), Some(stored_media)) => {
+            if !stored_media.reader.is_empty() && stored_media.reader != *reader {
                 return Ok(rejected(
                     Code::Forbidden,
                     "the file is shared with a different recipient",
@@ -89,28 +91,29 @@ pub(crate) fn change(
             }
             let media = Media {
                 reader: reader.clone(),
-                ..existing
+                ..stored_media
             };
             ctx.txn.put_row(&key, &media);
         }
-        (Some(Change::Release(device)), Some(mut existing))
-            if !existing.released.contains(device) && existing.released.len() < RELEASED_MAX =>
+        (Some(Change::Release(device)), Some(mut stored_media))
+            if !stored_media.released.contains(device)
+                && stored_media.released.len() < RELEASED_MAX =>
         {
-            existing.released.push(device.clone());
-            ctx.txn.put_row(&key, &existing);
+            stored_media.released.push(device.clone());
+            ctx.txn.put_row(&key, &stored_media);
         }
-        (Some(Change::Move(_)), Some(existing)) if existing.is_complete => {
+        (Some(Change::Move(_)), Some(stored_media)) if stored_media.is_complete => {
             let media = Media {
                 is_in_bucket: true,
-                ..existing
+                ..stored_media
             };
             ctx.txn.put_row(&key, &media);
         }
-        (Some(Change::Delete(_)), Some(existing)) => {
+        (Some(Change::Delete(_)), Some(stored_media)) => {
             let mut account = settings::load(ctx, user)?;
-            account.media_bytes = subtract(account.media_bytes, charged_bytes(&existing));
+            account.media_bytes = subtract(account.media_bytes, charged_bytes(&stored_media));
             ctx.txn.delete_row(&key);
-            delete_sent_index(ctx, user, &existing);
+            delete_sent_index(ctx, user, &stored_media);
             settings::put(ctx, user, &account);
         }
         // The command was already applied.
@@ -119,8 +122,8 @@ pub(crate) fn change(
     Ok(done(false))
 }
 
-/// Deletes a bounded number of a user's expired files; the next job continues from there. Runs as
-/// the user's job, which has already been deleted.
+/// Deletes a bounded number of a user's expired files; the next job continues where this one
+/// stopped. Runs as the user's file expiry job, which has already been deleted.
 pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: &str) -> Result<(), Error> {
     if ctx.account(user)?.is_none() {
         return Ok(());
@@ -130,7 +133,7 @@ pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: &str) -> Result
     if account.media_after.is_empty() {
         account.media_next_ms = 0;
     }
-    let range = keys::media_of(ctx.home(), user, &account.media_after);
+    let range = keys::media_of(ctx.prefix(), user, &account.media_after);
     let rows = ctx.txn.scan(range).take(PASS_FILES_MAX);
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
     let is_last_page = rows.len() < PASS_FILES_MAX;
@@ -175,25 +178,25 @@ pub(crate) fn record_sent(
     let Some(id) = file_id(envelope) else {
         return Ok(());
     };
-    let key = Key::Media(ctx.home(), user, &id);
-    let Some(existing) = ctx.txn.row::<Media>(&key)? else {
+    let key = Key::Media(ctx.prefix(), user, &id);
+    let Some(stored_media) = ctx.txn.row::<Media>(&key)? else {
         return Ok(());
     };
-    delete_sent_index(ctx, user, &existing);
+    delete_sent_index(ctx, user, &stored_media);
     let conversation = message_index::conversation_hash(ctx.secret, envelope);
     let media = Media {
         sent_in: Bytes::copy_from_slice(&conversation.0),
         sent_seq: envelope.message_ref.unwrap_or_default().seq,
-        ..existing
+        ..stored_media
     };
-    let index_key = Key::SentFile(ctx.home(), user, conversation, media.sent_seq);
+    let index_key = Key::SentFile(ctx.prefix(), user, conversation, media.sent_seq);
     ctx.txn.put_row(&key, &media);
     ctx.txn.put_row(&index_key, &SentFile { id: id.clone() });
     Ok(())
 }
 
-/// Deletes the file of the user's message with the given message ref, in the conversation of
-/// `envelope`.
+/// Deletes the file attached to the user's message with the given message ref, in the conversation
+/// of `envelope`.
 pub(crate) fn delete_for_message(
     ctx: &mut ApplyContext<'_, '_>,
     user: &str,
@@ -201,14 +204,14 @@ pub(crate) fn delete_for_message(
     sent_ref: u64,
 ) -> Result<(), Error> {
     let conversation = message_index::conversation_hash(ctx.secret, envelope);
-    let sent_ref = Key::SentFile(ctx.home(), user, conversation, sent_ref);
+    let sent_ref = Key::SentFile(ctx.prefix(), user, conversation, sent_ref);
     let Some(SentFile { id }) = ctx.txn.row(&sent_ref)? else {
         return Ok(());
     };
-    let key = Key::Media(ctx.home(), user, &id);
-    if let Some(existing) = ctx.txn.row::<Media>(&key)? {
+    let key = Key::Media(ctx.prefix(), user, &id);
+    if let Some(media) = ctx.txn.row::<Media>(&key)? {
         let mut account = settings::load(ctx, user)?;
-        account.media_bytes = subtract(account.media_bytes, charged_bytes(&existing));
+        account.media_bytes = subtract(account.media_bytes, charged_bytes(&media));
         ctx.txn.delete_row(&key);
         settings::put(ctx, user, &account);
     }
@@ -218,7 +221,7 @@ pub(crate) fn delete_for_message(
 
 fn delete_sent_index(ctx: &mut ApplyContext<'_, '_>, user: &str, media: &Media) {
     if let Ok(conversation) = <[u8; 16]>::try_from(&media.sent_in[..]) {
-        let index_key = Key::SentFile(ctx.home(), user, UserHash(conversation), media.sent_seq);
+        let index_key = Key::SentFile(ctx.prefix(), user, UserHash(conversation), media.sent_seq);
         ctx.txn.delete_row(&index_key);
     }
 }
@@ -234,22 +237,22 @@ fn file_id(envelope: &Envelope) -> Option<String> {
 fn schedule_expiry_by(
     ctx: &mut ApplyContext<'_, '_>,
     user: &str,
-    account: &mut AccountRow,
+    account: &mut AccountSettings,
     expires_ms: u64,
 ) {
     update_next_expiry(account, expires_ms);
     schedule_expiry(ctx, user, account);
 }
 
-fn update_next_expiry(account: &mut AccountRow, expires_ms: u64) {
+fn update_next_expiry(account: &mut AccountSettings, expires_ms: u64) {
     account.media_next_ms = match account.media_next_ms {
         0 => expires_ms,
-        existing => existing.min(expires_ms),
+        current_ms => current_ms.min(expires_ms),
     };
 }
 
 /// Schedules the job for the next file expiry, unless it is already scheduled earlier.
-fn schedule_expiry(ctx: &mut ApplyContext<'_, '_>, user: &str, account: &mut AccountRow) {
+fn schedule_expiry(ctx: &mut ApplyContext<'_, '_>, user: &str, account: &mut AccountSettings) {
     if account.media_next_ms == 0 {
         return;
     }
@@ -258,7 +261,7 @@ fn schedule_expiry(ctx: &mut ApplyContext<'_, '_>, user: &str, account: &mut Acc
     let due_ms = due_ms.saturating_mul(rounding_ms);
     match account.media_job {
         Some(job) if job.due_ms <= due_ms => return,
-        Some(later) => timers::remove(ctx, later),
+        Some(later_job) => timers::remove(ctx, later_job),
         None => {}
     }
     let job = job::Job::ExpireFiles(user.to_owned());

@@ -4,7 +4,7 @@
 //! The shard only stores the payloads. Access control is enforced on read.
 
 use roost_proto::storage::{
-    Access, AccountRow, ItemRow, Outcome, Publish, Retract, TopicOptions, TopicRow,
+    Access, AccountSettings, ItemRow, Outcome, Publish, Retract, TopicOptions, TopicRow,
 };
 use roost_proto::v1::Code;
 
@@ -17,8 +17,9 @@ use crate::storage::{Column, Error, value};
 /// Topic in which devices store private notes, keyed by device number.
 pub const DEVICE_NOTES: &str = "roost:notes";
 
-/// A second topic of such notes, with the ids and message refs of the latest messages of XMPP
-/// clients. It is separate because it changes at different times.
+/// A second topic of private device notes, which holds the ids and message refs of the latest
+/// messages of XMPP clients. It is separate from `DEVICE_NOTES` because it changes at different
+/// times.
 pub const DEVICE_NAMES: &str = "roost:names";
 
 /// Maximum number of topics per user. Legacy OMEMO needs one for every device that has ever
@@ -31,7 +32,7 @@ pub const ITEMS_MAX: u32 = 1024;
 /// Maximum total size of a user's items, including their ids, in bytes.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Default options for a topic created without any (XEP-0163, section 3).
+/// Default options for a topic that is created without explicit options (XEP-0163, section 3).
 pub const TOPIC_DEFAULT: TopicOptions = TopicOptions {
     access: Access::Contacts as i32,
     items_max: 1,
@@ -54,45 +55,47 @@ pub(crate) fn publish(ctx: &mut ApplyContext<'_, '_>, publish: &Publish) -> Resu
     if let Err(rejection) = settings::authorize_device(ctx, user, publish.by_device)? {
         return Ok(rejection);
     }
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     let mut account = settings::load(ctx, user)?;
-    let existing: Option<TopicRow> = ctx.txn.row(&Key::Topic(home, user, topic))?;
-    account.topics += u32::from(existing.is_none());
+    let existing_topic: Option<TopicRow> = ctx.txn.row(&Key::Topic(prefix, user, topic))?;
+    account.topics += u32::from(existing_topic.is_none());
     if account.topics > TOPICS_MAX {
         let reason = "the account has too many topics: delete one first";
         return Ok(rejected(Code::QueueFull, reason));
     }
-    let mut row = existing.unwrap_or_default();
+    let mut row = existing_topic.unwrap_or_default();
     let options = publish.options.or(row.options).unwrap_or(TOPIC_DEFAULT);
     row.options = Some(options);
-    let old: Option<ItemRow> = ctx.txn.row(&Key::Item(home, user, topic, item))?;
-    let is_new = old
+    let old_item: Option<ItemRow> = ctx.txn.row(&Key::Item(prefix, user, topic, item))?;
+    let is_new = old_item
         .as_ref()
-        .is_none_or(|old| old.payload != publish.payload);
+        .is_none_or(|old_item| old_item.payload != publish.payload);
     if !item.is_empty() && is_new {
-        match old {
-            Some(old) => {
-                account.published_bytes = subtract(account.published_bytes, item_bytes(item, &old))
+        match old_item {
+            Some(old_item) => {
+                account.published_bytes =
+                    subtract(account.published_bytes, item_bytes(item, &old_item))
             }
             None => row.items += 1,
         }
-        let new = ItemRow {
+        let new_item = ItemRow {
             payload: publish.payload.clone(),
             number: row.next_number,
         };
         row.next_number += 1;
-        account.published_bytes += item_bytes(item, &new);
+        account.published_bytes += item_bytes(item, &new_item);
         if account.published_bytes > BYTES_MAX {
             let reason = "the account's published items exceed its quota: delete some first";
             return Ok(rejected(Code::QueueFull, reason));
         }
-        ctx.txn.put_row(&Key::Item(home, user, topic, item), &new);
+        ctx.txn
+            .put_row(&Key::Item(prefix, user, topic, item), &new_item);
     }
     let items_max = options.items_max.clamp(1, ITEMS_MAX);
     if row.items > items_max {
         evict_oldest(ctx, (user, topic), &mut row, &mut account, items_max)?;
     }
-    ctx.txn.put_row(&Key::Topic(home, user, topic), &row);
+    ctx.txn.put_row(&Key::Topic(prefix, user, topic), &row);
     settings::put(ctx, user, &account);
     Ok(done(false))
 }
@@ -110,7 +113,7 @@ fn delete(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<(), Error
     let Retract {
         user, topic, item, ..
     } = retract;
-    let topic_key = Key::Topic(ctx.home(), user, topic);
+    let topic_key = Key::Topic(ctx.prefix(), user, topic);
     let Some(mut row) = ctx.txn.row::<TopicRow>(&topic_key)? else {
         return Ok(());
     };
@@ -120,12 +123,12 @@ fn delete(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<(), Error
         account.topics -= 1;
         ctx.txn.delete_row(&topic_key);
     } else {
-        let key = Key::Item(ctx.home(), user, topic, item);
-        let Some(old) = ctx.txn.row::<ItemRow>(&key)? else {
+        let key = Key::Item(ctx.prefix(), user, topic, item);
+        let Some(old_item) = ctx.txn.row::<ItemRow>(&key)? else {
             return Ok(());
         };
         row.items -= 1;
-        account.published_bytes = subtract(account.published_bytes, item_bytes(item, &old));
+        account.published_bytes = subtract(account.published_bytes, item_bytes(item, &old_item));
         ctx.txn.delete_row(&key);
         ctx.txn.put_row(&topic_key, &row);
     }
@@ -151,16 +154,16 @@ pub(crate) fn remove_device(
     Ok(())
 }
 
-/// Deletes the oldest items until `keep` remain.
+/// Deletes the oldest items until `keep_count` remain.
 fn evict_oldest(
     ctx: &mut ApplyContext<'_, '_>,
     (user, topic): (&str, &str),
     row: &mut TopicRow,
-    account: &mut AccountRow,
-    keep: u32,
+    account: &mut AccountSettings,
+    keep_count: u32,
 ) -> Result<(), Error> {
     let mut items = Vec::new();
-    for result in ctx.txn.scan(keys::items_of(ctx.home(), user, topic)) {
+    for result in ctx.txn.scan(keys::items_of(ctx.prefix(), user, topic)) {
         let (key, value) = result?;
         let Key::Item(_, _, _, id) = Key::decode(Column::State, &key)? else {
             continue;
@@ -169,7 +172,7 @@ fn evict_oldest(
         items.push((item.number, item_bytes(id, &item), key.clone()));
     }
     items.sort_unstable_by_key(|(number, ..)| *number);
-    let excess = items.len().saturating_sub(keep as usize);
+    let excess = items.len().saturating_sub(keep_count as usize);
     for (_, bytes, key) in items.into_iter().take(excess) {
         account.published_bytes = subtract(account.published_bytes, bytes);
         row.items -= 1;

@@ -4,16 +4,17 @@
 //! that would need a push ([`Effects::push_candidates`](crate::shard::Effects::push_candidates)),
 //! and the leader proposes `WakeDevices` for those that are not attached
 //! ([`push_targets`](super::push_targets)). Until a device reconnects, it gets another push only
-//! for an urgent message, or after a delay, because a push may be lost.
+//! for an urgent message, or after a delay in case the earlier push was lost.
 
-use roost_base::types::{DeviceId, UserId};
+use roost_base::ids::{DeviceId, UserId};
 use roost_proto::storage::{Device, User, Wake};
 use roost_proto::v1::{Envelope, Reference};
 
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::timers;
 
-/// Time during which an urgent message triggers pushes. Callers rarely wait longer.
+/// Time during which an urgent message triggers pushes. A user who places a call rarely waits
+/// longer.
 const URGENT_TTL_MS: u64 = 2 * 60 * 1000;
 
 /// Records a new entry and reports the devices that need a push for it if they are offline. The

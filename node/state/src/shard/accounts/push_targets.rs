@@ -3,7 +3,7 @@
 //! A push is a timer job: the leader's node keeps calling the push service until the device
 //! reconnects.
 
-use roost_base::types::{DeviceId, UserId};
+use roost_base::ids::{DeviceId, UserId};
 use roost_proto::accounts::PushService;
 use roost_proto::storage::{
     Device, Job, JobId, Outcome, PushTarget, SetPush, Wake, WakeDevices, job,
@@ -49,13 +49,13 @@ pub(crate) fn schedule(
         let Some(target) = targets.find(|target| target.device == candidate.device) else {
             continue;
         };
-        let urgent = kind == PushKind::Urgent;
+        let is_urgent = kind == PushKind::Urgent;
         let wake = Wake {
             user: candidate.user.clone(),
             target: Some(target),
-            urgent,
+            urgent: is_urgent,
             planned_ms: now,
-            expires_ms: if urgent {
+            expires_ms: if is_urgent {
                 user.urgent_until_ms
             } else {
                 now.saturating_add(PUSH_TTL_MS)
@@ -64,10 +64,10 @@ pub(crate) fn schedule(
         };
         let job = timers::add(ctx, now, job::Job::Wake(wake));
         let device = &mut user.devices[index];
-        if let Some(previous) = device.wake_job.replace(job) {
-            timers::remove(ctx, previous);
+        if let Some(previous_job) = device.wake_job.replace(job) {
+            timers::remove(ctx, previous_job);
         }
-        if urgent {
+        if is_urgent {
             device.urgent_again_ms = now.saturating_add(URGENT_INTERVAL_MS);
         }
         ctx.txn.put_user(&candidate.user, user);
@@ -75,8 +75,8 @@ pub(crate) fn schedule(
     Ok(done(false))
 }
 
-/// Abandons a push that no push service accepted in time, or that is too late. If another message
-/// is still pending, the device needs a new push.
+/// Abandons a push that no push service accepted in time, or that is no longer relevant. If another
+/// message is still pending, the device needs a new push.
 pub(crate) fn abandon(ctx: &mut ApplyContext<'_, '_>, id: JobId, wake: &Wake) -> Result<(), Error> {
     if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
         && user.devices[index].wake_job == Some(id)
@@ -112,9 +112,9 @@ pub(crate) fn reschedule(
     Ok(())
 }
 
-/// Schedules a follow-up after a push service has accepted a push. The device may never receive it,
-/// and must not miss its messages forever. While a message is pending, the push is therefore
-/// repeated after a day, and then with increasing delays.
+/// Schedules a follow-up after a push service has accepted a push. The device may never receive
+/// that push, and must not miss its messages forever. While a message is pending, the push is
+/// therefore repeated after a day, and then with increasing delays.
 pub(crate) fn schedule_repeat(
     ctx: &mut ApplyContext<'_, '_>,
     id: JobId,
@@ -128,7 +128,7 @@ pub(crate) fn schedule_repeat(
     }
     let delay_ms = DAY_MS << wake.repeats.min(BACKOFF_DOUBLINGS_MAX);
     let due_ms = ctx.now().saturating_add(delay_ms);
-    let next = Wake {
+    let next_wake = Wake {
         urgent: false,
         planned_ms: due_ms,
         expires_ms: due_ms.saturating_add(PUSH_TTL_MS),
@@ -137,7 +137,7 @@ pub(crate) fn schedule_repeat(
     };
     let job = Job {
         failures: 0,
-        job: Some(job::Job::Wake(next)),
+        job: Some(job::Job::Wake(next_wake)),
     };
     reschedule(ctx, id, JobId { due_ms, ..id }, wake, job)
 }
@@ -150,7 +150,7 @@ pub(crate) fn remove_token(ctx: &mut ApplyContext<'_, '_>, wake: &Wake) -> Resul
     if row
         .push_targets
         .iter()
-        .any(|existing| Some(existing) == target)
+        .any(|stored_target| Some(stored_target) == target)
     {
         set_target(ctx, &wake.user, target_device(wake), None)
     } else {
@@ -210,7 +210,7 @@ fn replace_target(
 ) -> Result<(), Error> {
     let mut row = settings::load(ctx, name)?;
     row.push_targets
-        .retain(|existing| existing.device != device);
+        .retain(|stored_target| stored_target.device != device);
     row.push_targets.extend(target);
     settings::put(ctx, name, &row);
     Ok(())

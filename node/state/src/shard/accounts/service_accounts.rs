@@ -2,9 +2,9 @@
 //!
 //! A service account is an account with one extra device, which nodes use to send and receive on
 //! behalf of the bot. A token is not a device: no entries are retained for it, and message ids stay
-//! deduplicated when it is replaced.
+//! deduplicated when the token is replaced.
 
-use roost_base::types::UserId;
+use roost_base::ids::UserId;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{AddDevice, ChangeService, Outcome, Service, WebhookCalls, outcome};
 use roost_proto::v1::Code;
@@ -26,7 +26,10 @@ pub(crate) fn change(
     command: &ChangeService,
 ) -> Result<Outcome, Error> {
     let name = &command.user;
-    let change = command.change.as_ref().and_then(|it| it.change.as_ref());
+    let change = command
+        .change
+        .as_ref()
+        .and_then(|wrapper| wrapper.change.as_ref());
     let Some(change) = change.filter(|_| UserId::is_service(name)) else {
         let reason =
             "a service account name must not be a phone number or start with user. or group.";
@@ -49,9 +52,9 @@ pub(crate) fn change(
         key_hash: command.key_hash.clone(),
         ..AddDevice::default()
     };
-    let added = devices::add(ctx, &add)?;
-    let Some(outcome::Outcome::Device(device)) = &added.outcome else {
-        return Ok(added);
+    let add_outcome = devices::add(ctx, &add)?;
+    let Some(outcome::Outcome::Device(device)) = &add_outcome.outcome else {
+        return Ok(add_outcome);
     };
     let mut user = ctx.account(name)?.expect("the device has an account");
     let mut row = settings::load(ctx, name)?;
@@ -83,12 +86,15 @@ fn apply(service: &mut Service, change: &Change) -> bool {
         Change::Grant(token) => {
             service
                 .tokens
-                .retain(|existing| existing.name != token.name);
+                .retain(|stored_token| stored_token.name != token.name);
             service.tokens.push(token.clone());
         }
-        Change::Revoke(name) => service.tokens.retain(|existing| existing.name != *name),
+        Change::Revoke(name) => service
+            .tokens
+            .retain(|stored_token| stored_token.name != *name),
         Change::Webhook(webhook) => {
-            service.webhook = Some(webhook.clone()).filter(|it| !it.url.is_empty());
+            service.webhook =
+                Some(webhook.clone()).filter(|new_webhook| !new_webhook.url.is_empty());
         }
     }
     service.tokens.len() <= SERVICE_TOKENS_MAX

@@ -1,9 +1,9 @@
 //! Account settings: the registration lock, the device link code, blocked users and suspension.
 //! They are stored in separate rows because the user's row is rewritten for nearly every message.
 
-use roost_base::types::{DeviceId, UserId};
+use roost_base::ids::{DeviceId, UserId};
 use roost_proto::storage::{
-    AccountRow, CreateLink, Device, FormerDevice, Outcome, SetBlocked, SetLock, Suspend, User,
+    AccountSettings, CreateLink, Device, FormerDevice, Outcome, SetBlocked, SetLock, Suspend, User,
 };
 use roost_proto::v1::{Code, Error as Rejection};
 
@@ -19,20 +19,21 @@ pub const LINK_TTL_MS: u64 = 5 * 60 * 1000;
 /// Maximum number of users that an account can block. Blocking more gets `QUEUE_FULL`.
 const BLOCKS_MAX: u32 = 1000;
 
-/// Maximum number of former devices tracked per account. Older ones get `UNAUTHENTICATED` instead
-/// of `REGISTERED_ELSEWHERE`.
+/// Maximum number of former devices tracked per account. Older devices get `UNAUTHENTICATED`
+/// instead of `REGISTERED_ELSEWHERE`.
 const FORMER_DEVICES_MAX: usize = 32;
 
-/// Lockout after the first wrong registration lock code. It doubles with each further wrong code.
+/// Lockout duration after the first wrong registration lock code. It doubles with each further
+/// wrong code.
 const LOCK_BACKOFF_MS: u64 = 60 * 1000;
 const LOCK_BACKOFF_MAX_MS: u64 = DAY_MS;
 
 /// Number of full days without a connected device after which a registration lock lapses.
 const LOCK_IDLE_DAYS: u32 = 7;
 
-/// Delay before an account's first registration lock takes effect. Anyone with a minute's access to
-/// one of its devices can set the lock, so during this time the phone number's owner can recover
-/// the account with just a PIN.
+/// Delay before an account's first registration lock takes effect. Anyone with brief access to one
+/// of the account's devices can set the lock, so during this time the phone number's owner can
+/// recover the account with just a PIN.
 pub(crate) const LOCK_ACTIVATION_DELAY_MS: u64 = 7 * DAY_MS;
 
 /// Number of full days without a connected device after which registering the phone number creates
@@ -75,8 +76,8 @@ pub(crate) fn authorize_management(
     let Some(user) = ctx.account(name)? else {
         return Ok(Err(rejected(Code::NotFound, "no such account")));
     };
-    let allowed = check_can_manage(&user, by_device);
-    Ok(allowed.map(|()| user).map_err(rejected_with))
+    let authorization = check_can_manage(&user, by_device);
+    Ok(authorization.map(|()| user).map_err(rejected_with))
 }
 
 /// Like [`authorize_management`], but also allows devices that log in with a password.
@@ -88,11 +89,11 @@ pub(crate) fn authorize_device(
     let Some(user) = ctx.account(name)? else {
         return Ok(Err(rejected(Code::NotFound, "no such account")));
     };
-    let allowed = check_device(&user, by_device).map(drop);
-    Ok(allowed.map(|()| user).map_err(rejected_with))
+    let authorization = check_device(&user, by_device).map(drop);
+    Ok(authorization.map(|()| user).map_err(rejected_with))
 }
 
-/// Stores the hash of a device link code, replacing any earlier one.
+/// Stores the hash of a device link code, replacing any earlier code.
 pub(crate) fn create_link(
     ctx: &mut ApplyContext<'_, '_>,
     link: &CreateLink,
@@ -120,7 +121,7 @@ pub(crate) fn is_link_valid(
 
 /// Revokes the device link code. Each code can add only one device.
 pub(crate) fn revoke_link(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
-    let row = AccountRow {
+    let row = AccountSettings {
         link_hash: bytes::Bytes::new(),
         link_expires_ms: 0,
         ..load(ctx, name)?
@@ -136,31 +137,33 @@ pub(crate) fn set_lock(ctx: &mut ApplyContext<'_, '_>, set: &SetLock) -> Result<
         Err(outcome) => return Ok(outcome),
     };
     if set.by_device != 0 {
-        // A retried command finds its new code already stored. The new code therefore also acts as
-        // a guess, and is counted as one.
-        let stored = load(ctx, &set.user)?.lock_hash;
-        let entered = if stored == set.current_hash || stored == set.lock_hash {
-            stored
+        // A retried command finds its new code already stored, so the new code is accepted as well.
+        // It therefore also acts as a guess at the current code, and is counted as an attempt.
+        let stored_hash = load(ctx, &set.user)?.lock_hash;
+        let submitted_hash = if stored_hash == set.current_hash || stored_hash == set.lock_hash {
+            stored_hash
         } else {
             [&set.current_hash[..], &set.lock_hash[..]].concat().into()
         };
-        if let Err(rejection) = verify_lock(ctx, &set.user, &user, &entered, LockPurpose::Change)? {
+        if let Err(rejection) =
+            verify_lock(ctx, &set.user, &user, &submitted_hash, LockPurpose::Change)?
+        {
             return Ok(rejected_with(rejection));
         }
     }
-    let before = load(ctx, &set.user)?;
-    if before.lock_hash == set.lock_hash {
+    let old_row = load(ctx, &set.user)?;
+    if old_row.lock_hash == set.lock_hash {
         return Ok(done(false));
     }
-    let (is_set, was_active) = (!set.lock_hash.is_empty(), is_lock_active(ctx, &before));
-    let row = AccountRow {
+    let (is_set, was_active) = (!set.lock_hash.is_empty(), is_lock_active(ctx, &old_row));
+    let row = AccountSettings {
         lock_hash: set.lock_hash.clone(),
         lock_since_ms: match (is_set, was_active) {
             (false, _) => 0,
-            (true, true) => before.lock_since_ms,
+            (true, true) => old_row.lock_since_ms,
             (true, false) => ctx.now(),
         },
-        ..clear_attempts(before)
+        ..clear_attempts(old_row)
     };
     put(ctx, &set.user, &row);
     notices::notify_lock_change(ctx, &set.user, &mut user, set.by_device, is_set)?;
@@ -205,7 +208,7 @@ pub(crate) fn verify_lock(
         LockPurpose::Change => &mut row.change_attempts,
     };
     let state = attempts.get_or_insert_default();
-    let delay_ms = state.opens_ms.saturating_sub(ctx.now());
+    let delay_ms = state.locked_until_ms.saturating_sub(ctx.now());
     if delay_ms > 0 {
         let reason = "too many wrong registration lock codes: wait before trying again";
         return Ok(Err(locked_error(reason, delay_ms)));
@@ -223,7 +226,7 @@ pub(crate) fn verify_lock(
     if state.wrong_hash != code_hash {
         delay_ms = (LOCK_BACKOFF_MS << state.failures.min(16)).min(LOCK_BACKOFF_MAX_MS);
         state.failures += 1;
-        state.opens_ms = ctx.now().saturating_add(delay_ms);
+        state.locked_until_ms = ctx.now().saturating_add(delay_ms);
         state.wrong_hash = bytes::Bytes::copy_from_slice(code_hash);
         put(ctx, name, &row);
     }
@@ -236,8 +239,8 @@ pub(crate) fn record_last_device_removed(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
 ) -> Result<(), Error> {
-    let row = AccountRow {
-        left_day: ctx.today(),
+    let row = AccountSettings {
+        last_device_removed_day: ctx.today(),
         ..load(ctx, name)?
     };
     put(ctx, name, &row);
@@ -270,7 +273,7 @@ pub(crate) fn set_blocked(
     if is_blocked == set.blocked {
         return Ok(done(false));
     }
-    let key = Key::Block(ctx.home(), &set.user, &set.peer);
+    let key = Key::Block(ctx.prefix(), &set.user, &set.peer);
     if set.blocked {
         if user.blocked >= BLOCKS_MAX {
             return Ok(rejected(Code::QueueFull, "too many blocked users"));
@@ -293,7 +296,7 @@ pub(crate) fn has_blocked(
     user: &User,
     peer: &str,
 ) -> Result<bool, Error> {
-    let key = Key::Block(ctx.home(), name, peer);
+    let key = Key::Block(ctx.prefix(), name, peer);
     Ok(user.blocked > 0 && ctx.txn.get(&key.bytes())?.is_some())
 }
 
@@ -314,23 +317,23 @@ pub(crate) fn suspend(ctx: &mut ApplyContext<'_, '_>, suspend: &Suspend) -> Resu
     Ok(done(false))
 }
 
-/// Records why these devices were removed, and evicts the oldest such records.
+/// Records why these devices were removed, and evicts the oldest records beyond the limit.
 pub(crate) fn record_former_devices(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     devices: &[Device],
     reason: Code,
 ) -> Result<(), Error> {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     for device in devices {
-        let former = FormerDevice {
+        let former_device = FormerDevice {
             key_hash: device.key_hash.clone(),
             reason: reason.into(),
         };
-        let key = Key::FormerDevice(home, name, DeviceId(device.device));
-        ctx.txn.put_row(&key, &former);
+        let key = Key::FormerDevice(prefix, name, DeviceId(device.device));
+        ctx.txn.put_row(&key, &former_device);
     }
-    let rows = ctx.txn.scan(keys::former_devices_of(home, name));
+    let rows = ctx.txn.scan(keys::former_devices_of(prefix, name));
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
     let excess = rows.len().saturating_sub(FORMER_DEVICES_MAX);
     for (key, _) in rows.into_iter().take(excess) {
@@ -340,22 +343,22 @@ pub(crate) fn record_former_devices(
 }
 
 /// Returns the number of days since any of the account's devices was connected.
-fn idle_days(ctx: &ApplyContext<'_, '_>, user: &User, row: &AccountRow) -> u32 {
+fn idle_days(ctx: &ApplyContext<'_, '_>, user: &User, row: &AccountSettings) -> u32 {
     let last_seen = user.devices.iter().map(|device| device.last_seen_day).max();
-    let last_day = last_seen.unwrap_or(0).max(row.left_day);
+    let last_day = last_seen.unwrap_or(0).max(row.last_device_removed_day);
     ctx.today().saturating_sub(last_day)
 }
 
 /// Whether the account has a registration lock that has taken effect.
-fn is_lock_active(ctx: &ApplyContext<'_, '_>, row: &AccountRow) -> bool {
+fn is_lock_active(ctx: &ApplyContext<'_, '_>, row: &AccountSettings) -> bool {
     let active_from_ms = row.lock_since_ms.saturating_add(LOCK_ACTIVATION_DELAY_MS);
     !row.lock_hash.is_empty() && ctx.now() >= active_from_ms
 }
 
-/// Clears the record of failed attempts. `left_day` is kept, because an account with neither it nor
-/// devices would appear abandoned.
-fn clear_attempts(row: AccountRow) -> AccountRow {
-    AccountRow {
+/// Clears the record of failed attempts. `last_device_removed_day` is kept, because without it an account that has
+/// no devices would appear abandoned.
+fn clear_attempts(row: AccountSettings) -> AccountSettings {
+    AccountSettings {
         registration_attempts: None,
         change_attempts: None,
         ..row
@@ -369,14 +372,14 @@ fn locked_error(reason: &str, retry_after_ms: u64) -> Rejection {
     }
 }
 
-pub(crate) fn load(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<AccountRow, Error> {
-    let row: Option<AccountRow> = ctx.txn.row(&Key::AccountRow(ctx.home(), name))?;
+pub(crate) fn load(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<AccountSettings, Error> {
+    let row: Option<AccountSettings> = ctx.txn.row(&Key::AccountSettings(ctx.prefix(), name))?;
     Ok(row.unwrap_or_default())
 }
 
-pub(crate) fn put(ctx: &mut ApplyContext<'_, '_>, name: &str, row: &AccountRow) {
-    let key = Key::AccountRow(ctx.home(), name);
-    if *row == AccountRow::default() {
+pub(crate) fn put(ctx: &mut ApplyContext<'_, '_>, name: &str, row: &AccountSettings) {
+    let key = Key::AccountSettings(ctx.prefix(), name);
+    if *row == AccountSettings::default() {
         ctx.txn.delete_row(&key)
     } else {
         ctx.txn.put_row(&key, row)

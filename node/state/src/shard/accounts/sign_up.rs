@@ -4,8 +4,8 @@
 //! PINs are never stored in rows or commands: a PIN is derived from its request and compared by
 //! hash. The response to a request does not reveal whether the number has an account.
 
-use roost_base::limits::FairShare;
-use roost_base::types::UserHash;
+use roost_base::ids::UserHash;
+use roost_base::rate_limits::FairShare;
 use roost_proto::storage::{
     Outcome, PinRequest, Register, RequestPin, SendPin, SignUp, job, outcome,
 };
@@ -23,8 +23,8 @@ use crate::storage::keys::Key;
 /// Maximum number of wrong PIN attempts per request. After that, a new PIN must be requested.
 const PIN_ATTEMPTS_MAX: usize = 5;
 
-/// Maximum number of SMS to one phone number within [`SMS_WINDOW_MS`]. The requesting networks
-/// share this limit.
+/// Maximum number of SMS messages to one phone number within [`SMS_WINDOW_MS`]. The requesting
+/// networks share this limit.
 const SMS_PER_NUMBER_MAX: u64 = 10;
 
 /// Time for which a request counts toward the number's SMS limit.
@@ -44,9 +44,9 @@ pub(crate) fn request_pin(
         return Ok(rejected(Code::Invalid, "only phone numbers can sign up"));
     }
     let number = ctx.user_hash(&request.user);
-    let existing = load(ctx, number)?;
-    let is_new = existing.is_none();
-    let mut row = existing.unwrap_or_default();
+    let stored_row = load(ctx, number)?;
+    let is_new = stored_row.is_none();
+    let mut row = stored_row.unwrap_or_default();
     if let Some(index) = find(&row, &request.request) {
         return Ok(if row.requests[index].call == request.call {
             done(false)
@@ -81,20 +81,20 @@ pub(crate) fn request_pin(
     Ok(done(false))
 }
 
-/// Registers a phone number with a PIN. The new device replaces all others. If they have been
-/// offline for a long time, it gets a fresh account, because the number may have been reassigned.
-/// Retrying with the same key returns the same outcome.
+/// Registers a phone number with a PIN. The new device replaces all other devices. If those devices
+/// have been offline for a long time, the new device gets a fresh account, because the number may
+/// have been reassigned. Retrying with the same key returns the same outcome.
 pub(crate) fn register(
     ctx: &mut ApplyContext<'_, '_>,
     command: &Register,
 ) -> Result<Outcome, Error> {
-    let existing = ctx.account(&command.user)?.and_then(|user| {
+    let existing_outcome = ctx.account(&command.user)?.and_then(|user| {
         let mut devices = user.devices.iter();
         let device = devices.find(|device| device.key_hash == command.key_hash)?;
         Some(devices::device_outcome(&user, device))
     });
-    if let Some(existing) = existing {
-        return Ok(existing);
+    if let Some(existing_outcome) = existing_outcome {
+        return Ok(existing_outcome);
     }
     let number = ctx.user_hash(&command.user);
     let mut row = load(ctx, number)?.unwrap_or_default();
@@ -124,20 +124,25 @@ pub(crate) fn register(
             return Ok(rejected(Code::Suspended, "the account is suspended"));
         }
         Ok(user) => user,
-        Err(denial) => return Ok(denial),
+        Err(rejection_outcome) => return Ok(rejection_outcome),
     };
     if settings::is_abandoned(ctx, &command.user)? {
-        let former = user.devices.clone();
-        let removed = lifecycle::remove(ctx, &command.user, user)?;
-        if removed != done(false) {
-            return Ok(removed);
+        let former_devices = user.devices.clone();
+        let removal_outcome = lifecycle::remove(ctx, &command.user, user)?;
+        if removal_outcome != done(false) {
+            return Ok(removal_outcome);
         }
         // A long queue is deleted in several steps. The client must retry until that is done.
         user = match lifecycle::get_or_create(ctx, &command.user)? {
             Ok(user) => user,
-            Err(denial) => return Ok(denial),
+            Err(rejection_outcome) => return Ok(rejection_outcome),
         };
-        settings::record_former_devices(ctx, &command.user, &former, Code::RegisteredElsewhere)?;
+        settings::record_former_devices(
+            ctx,
+            &command.user,
+            &former_devices,
+            Code::RegisteredElsewhere,
+        )?;
     }
     if let Err(rejection) = settings::verify_lock(
         ctx,
@@ -149,15 +154,15 @@ pub(crate) fn register(
         return Ok(rejected_with(rejection));
     }
     put(ctx, number, &row);
-    let mut added = devices::replace_all(ctx, command, user)?;
-    if let Some(outcome::Outcome::Device(device)) = &mut added.outcome {
+    let mut add_outcome = devices::replace_all(ctx, command, user)?;
+    if let Some(outcome::Outcome::Device(device)) = &mut add_outcome.outcome {
         device.is_pin_verified = true;
     }
-    Ok(added)
+    Ok(add_outcome)
 }
 
-/// Deletes expired requests, and the phone number's row along with the last one. Runs as the
-/// number's `expire_sign_up` job, which has already been deleted.
+/// Deletes expired requests, and deletes the phone number's row once no requests remain. Runs as
+/// the number's `expire_sign_up` job, which has already been deleted.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, number: &[u8]) -> Result<(), Error> {
     let number = UserHash(number.try_into().expect("only this module creates the job"));
     let Some(mut row) = load(ctx, number)? else {
@@ -170,24 +175,24 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, number: &[u8]) -> Result<()
             put(ctx, number, &row);
             schedule_expiry(ctx, number, requested_ms);
         }
-        None => ctx.txn.delete_row(&Key::SignUp(ctx.home(), number)),
+        None => ctx.txn.delete_row(&Key::SignUp(ctx.prefix(), number)),
     }
     Ok(())
 }
 
 /// Returns the time until a network may request another PIN for a number; 0 if it may do so now.
 fn wait_ms(row: &SignUp, network: u64, now_ms: u64) -> u64 {
-    let from_network = row
+    let network_requests = row
         .requests
         .iter()
-        .filter(|existing| existing.network == network);
-    let network_count = from_network.clone().count() as u64;
+        .filter(|request| request.network == network);
+    let network_count = network_requests.clone().count() as u64;
     let quota = FairShare {
         max: SMS_PER_NUMBER_MAX,
         used: row.requests.len() as u64,
     };
     let allowed_at_ms = if quota.has_capacity(1) && quota.allows(network_count, 1) {
-        from_network.last().map_or(0, |last| {
+        network_requests.last().map_or(0, |last| {
             let backoff_ms =
                 (SMS_BACKOFF_MS << (network_count - 1).min(16)).min(SMS_BACKOFF_MAX_MS);
             last.requested_ms.saturating_add(backoff_ms)
@@ -213,7 +218,7 @@ fn is_redeemable(ctx: &ApplyContext<'_, '_>, request: &PinRequest) -> bool {
 
 fn find(row: &SignUp, request: &[u8]) -> Option<usize> {
     let mut requests = row.requests.iter();
-    requests.position(|existing| existing.request == request)
+    requests.position(|pin_request| pin_request.request == request)
 }
 
 fn too_many_requests(wait_ms: u64, reason: &str) -> Outcome {
@@ -236,10 +241,10 @@ fn schedule_expiry(ctx: &mut ApplyContext<'_, '_>, number: UserHash, requested_m
 }
 
 fn load(ctx: &ApplyContext<'_, '_>, number: UserHash) -> Result<Option<SignUp>, Error> {
-    ctx.txn.row(&Key::SignUp(ctx.home(), number))
+    ctx.txn.row(&Key::SignUp(ctx.prefix(), number))
 }
 
 fn put(ctx: &mut ApplyContext<'_, '_>, number: UserHash, row: &SignUp) {
-    let key = Key::SignUp(ctx.home(), number);
+    let key = Key::SignUp(ctx.prefix(), number);
     ctx.txn.put_row(&key, row);
 }

@@ -1,8 +1,8 @@
-//! The cluster-wide SMS budget. Each SMS costs money, and bots request many.
+//! The cluster-wide SMS budget. Each SMS costs money, and bots request them in large numbers.
 //!
 //! A single shard holds the entire budget, regardless of which shard a phone number belongs to.
 //! Anyone can compute a number's shard, so an attacker could deliberately exhaust a per-shard
-//! budget. `limiter/sms.rs` selects the shard.
+//! budget. `limiter/sms_budget.rs` selects the shard.
 
 use roost_proto::storage::{Applied, Limits, Outcome, ReserveSms};
 use roost_proto::v1::{Code, Error as Rejection};
@@ -35,15 +35,15 @@ pub(crate) fn reserve_sms(ctx: &mut ApplyContext<'_, '_>, command: &ReserveSms) 
 /// Reserves one SMS. On failure, returns the milliseconds until the budget resets.
 fn try_reserve(applied: &mut Applied, limits: &Limits, request: u64) -> Result<(), u64> {
     let today = day(applied.time_ms);
-    let used = if applied.sms_day == today {
+    let used_count = if applied.sms_day == today {
         applied.sms_count
     } else {
         0
     };
-    if used >= limits.sms_per_day_max {
+    if used_count >= limits.sms_per_day_max {
         return Err(DAY_MS - applied.time_ms % DAY_MS);
     }
-    (applied.sms_day, applied.sms_count) = (today, used + 1);
+    (applied.sms_day, applied.sms_count) = (today, used_count + 1);
     applied.last_sms_request = request;
     Ok(())
 }

@@ -7,7 +7,7 @@
 //! is appended.
 
 use bytes::Bytes;
-use roost_base::types::UserHash;
+use roost_base::ids::UserHash;
 use roost_proto::storage::{Job, JobId, MessageId, User, job};
 use roost_proto::v1::Envelope;
 use sha2::{Digest as _, Sha256};
@@ -67,37 +67,37 @@ fn update_index(
     seq: u64,
     envelope: &mut Envelope,
 ) -> Result<(), Error> {
-    let (home, page) = (ctx.home(), seq / INDEX_PAGE_ENTRIES_MAX);
-    let previous = page.saturating_sub(1);
+    let (prefix, page) = (ctx.prefix(), seq / INDEX_PAGE_ENTRIES_MAX);
+    let previous_page = page.saturating_sub(1);
     if seq.is_multiple_of(INDEX_PAGE_ENTRIES_MAX) {
-        let start = |page| Key::MessageId(home, name, page, UserHash([0; 16]), 0).encode();
-        ctx.txn.delete_range(start(0)..start(previous));
+        let start = |page| Key::MessageId(prefix, name, page, UserHash([0; 16]), 0).encode();
+        ctx.txn.delete_range(start(0)..start(previous_page));
     }
     if envelope.from.is_empty() || !envelope.to.is_empty() {
         return Ok(());
     }
     let conversation = message_index::conversation_hash(ctx.secret, envelope);
-    let key = |page, message_seq| Key::MessageId(home, name, page, conversation, message_seq);
-    // Outside groups, the refs of the service account's own messages belong to another queue.
+    let key = |page, message_seq| Key::MessageId(prefix, name, page, conversation, message_seq);
+    // Outside groups, the refs of the service account's own messages refer to another user's queue.
     let relates_to = envelope.relates_to.as_deref();
     if let Some(relates_to) =
-        relates_to.filter(|it| !envelope.group.is_empty() || it.author != name)
+        relates_to.filter(|reference| !envelope.group.is_empty() || reference.author != name)
     {
         let message_seq = relates_to.message_ref.unwrap_or_default().seq;
-        let found: Option<MessageId> = ctx.txn.row(&key(page, message_seq))?;
-        let found = found.or(ctx.txn.row(&key(previous, message_seq))?);
-        envelope.relates_to_id = found.unwrap_or_default().id;
+        let indexed_id: Option<MessageId> = ctx.txn.row(&key(page, message_seq))?;
+        let indexed_id = indexed_id.or(ctx.txn.row(&key(previous_page, message_seq))?);
+        envelope.relates_to_id = indexed_id.unwrap_or_default().id;
     }
     let (message_seq, id) = (
-        envelope.message_ref.map_or(seq, |it| it.seq),
+        envelope.message_ref.map_or(seq, |reference| reference.seq),
         message_id(envelope),
     );
     ctx.txn.put_row(&key(page, message_seq), &MessageId { id });
     Ok(())
 }
 
-/// Schedules an immediate call if entries are pending, replacing any later one. The caller stores
-/// `user`.
+/// Schedules an immediate call if entries are pending, replacing any call that was scheduled for
+/// later. The caller stores `user`.
 pub(crate) fn schedule(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
     cancel(ctx, user);
     if has_pending_webhook(user)
@@ -115,8 +115,8 @@ pub(crate) fn cancel(ctx: &mut ApplyContext<'_, '_>, user: &mut User) {
     }
 }
 
-/// Resumes after job `id`, which has already been deleted. Schedules `retry` after a failure, and
-/// otherwise moves on to the next entries.
+/// Resumes webhook delivery after job `id`, which has already been deleted. Schedules `retry` after
+/// a failure, and otherwise moves on to the next entries.
 pub(crate) fn resume(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,

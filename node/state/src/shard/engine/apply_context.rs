@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use roost_base::auth::ClusterSecret;
-use roost_base::types::{DeviceId, ShardId, UserHash, UserId};
+use roost_base::ids::{DeviceId, ShardId, UserHash, UserId};
 use roost_base::versions;
 use roost_proto::storage::{Applied, Batch, FanOut, Limits, User};
 use roost_proto::v1::{Code, Receipt};
@@ -11,7 +11,7 @@ use roost_proto::v1::{Code, Receipt};
 use super::effects::Effects;
 use super::txn::Txn;
 use crate::storage::Error;
-use crate::storage::keys::{Home, Key};
+use crate::storage::keys::{Key, StatePrefix};
 
 /// One day in milliseconds. Dedup entries are deleted a full day at a time.
 pub(crate) const DAY_MS: u64 = 86_400_000;
@@ -31,7 +31,7 @@ pub(crate) struct ApplyContext<'t, 's> {
     pub(crate) shard: ShardId,
     pub(crate) shards: u32,
     pub(crate) secret: &'t ClusterSecret,
-    woken: BTreeSet<String>,
+    woken_users: BTreeSet<String>,
     trims: BTreeSet<String>,
     outbox: BTreeSet<ShardId>,
 }
@@ -44,7 +44,7 @@ impl<'t, 's> ApplyContext<'t, 's> {
         txn: &'t mut Txn<'s>,
         batch: &Batch,
     ) -> Result<Self, Error> {
-        let mut applied: Applied = txn.hot(&Key::Applied(txn.home()))?.unwrap_or_default();
+        let mut applied: Applied = txn.hot(&Key::Applied(txn.prefix()))?.unwrap_or_default();
         let limits = batch.limits.unwrap_or_default();
         // A leader proposes a batch at least every ten minutes, so a gap of a day means an outage,
         // a restore from an old backup, or a clock jump.
@@ -67,25 +67,25 @@ impl<'t, 's> ApplyContext<'t, 's> {
             shard,
             shards,
             secret,
-            woken: BTreeSet::new(),
+            woken_users: BTreeSet::new(),
             trims: BTreeSet::new(),
             outbox: BTreeSet::new(),
         })
     }
 
     pub(crate) fn finish(self) -> Effects {
-        let home = self.txn.home();
-        self.txn.put_hot(&Key::Applied(home), self.applied);
+        let prefix = self.txn.prefix();
+        self.txn.put_hot(&Key::Applied(prefix), self.applied);
         Effects {
-            woken: parse_user_ids(self.woken),
+            woken: parse_user_ids(self.woken_users),
             outbox: self.outbox.into_iter().collect(),
             trims: parse_user_ids(self.trims),
             ..self.effects
         }
     }
 
-    pub(crate) fn home(&self) -> Home {
-        self.txn.home()
+    pub(crate) fn prefix(&self) -> StatePrefix {
+        self.txn.prefix()
     }
 
     /// Returns shard time in milliseconds.
@@ -146,7 +146,7 @@ impl<'t, 's> ApplyContext<'t, 's> {
     }
 
     pub(crate) fn wake(&mut self, user: &str) {
-        insert_user(&mut self.woken, user);
+        insert_user(&mut self.woken_users, user);
     }
 
     pub(crate) fn request_trim(&mut self, user: &str) {
@@ -181,23 +181,23 @@ impl<'t, 's> ApplyContext<'t, 's> {
 }
 
 /// Returns the feature level at which a batch writes rows. The level never decreases, even if the
-/// batch comes from a leader that has not yet seen the cluster's level rise.
+/// batch comes from a leader that has not yet learned that the cluster's level was raised.
 ///
 /// # Errors
-/// Fails if this binary does not support the level. This happens when a snapshot has brought newer
-/// rows, whose fields it would drop.
+/// Fails if this binary does not support the level. This happens after installing a snapshot with
+/// rows in a newer format, whose unknown fields this binary would drop.
 pub(crate) fn level_after(applied: &Applied, batch: &Batch) -> Result<u32, Error> {
-    let (level, supported) = (
+    let (level, supported_level) = (
         applied.level.max(batch.feature_level),
         versions::feature_level(),
     );
-    if level <= supported {
+    if level <= supported_level {
         return Ok(level);
     }
     Err(Error::UnknownFormat {
         what: "shard state",
         version: level,
-        known: supported,
+        known: supported_level,
     })
 }
 
@@ -228,11 +228,11 @@ pub(crate) fn day(time_ms: u64) -> u32 {
 }
 
 /// Returns the first day whose dedup entries must be retained. A sender's clock may be up to
-/// [`CLOCK_AHEAD_MAX_MS`] ahead, so a message may be timestamped that long after it was accepted,
-/// and retried for that much longer than the window.
+/// [`CLOCK_AHEAD_MAX_MS`] ahead, so a message's timestamp may be that much later than its
+/// acceptance, and the message may be retried for that much longer than the window.
 fn first_dedup_day(client_now_ms: u64, window_ms: u64) -> u32 {
-    let slack = window_ms.saturating_add(CLOCK_AHEAD_MAX_MS);
-    day(client_now_ms.saturating_sub(slack))
+    let retention_ms = window_ms.saturating_add(CLOCK_AHEAD_MAX_MS);
+    day(client_now_ms.saturating_sub(retention_ms))
 }
 
 fn insert_user(users: &mut BTreeSet<String>, user: &str) {

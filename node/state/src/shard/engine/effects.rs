@@ -1,6 +1,6 @@
 //! Hints for the leader, collected while a batch is applied.
 
-use roost_base::types::{DeviceId, ShardId, UserId};
+use roost_base::ids::{DeviceId, ShardId, UserId};
 use roost_proto::storage::ClusterState;
 use roost_proto::v1::{Code, Receipt};
 
@@ -18,15 +18,15 @@ pub struct Effects {
     /// Devices whose sessions must close, with the reason: the device was removed or replaced, or
     /// the account was suspended.
     pub closed_sessions: Vec<(UserId, DeviceId, Code)>,
-    /// Users that have gone from one device to several, or back. Their sessions reattach to pick up
-    /// the change.
+    /// Users that have gone from one device to several, or from several to one. Their sessions
+    /// reattach to pick up the change.
     pub reattach: Vec<UserId>,
     /// Devices that need a push notification if they are offline.
     pub push_candidates: Vec<(UserId, DeviceId)>,
     /// Whether a new external job is due.
     pub has_external_job: bool,
-    /// Number of receipts dropped because of their limit or age, possibly before a device received
-    /// them.
+    /// Number of receipts dropped because of the size limit or their age, possibly before a device
+    /// received them.
     pub dropped_receipts: u64,
     /// Number of entries evicted from full queues, possibly before a device received them.
     pub evicted_entries: u64,

@@ -1,23 +1,24 @@
 //! Holds receipts, message copies and subscription changes for users on other shards until those
 //! shards have committed them.
 //!
-//! Each destination has two outboxes ([`ShardId::copy_outbox`]). One holds receipts. The other
-//! holds message copies for the senders' other devices, and subscription changes
-//! ([`contacts`](crate::shard::accounts::contacts)). The second has its own limits, so it never
-//! blocks an ack.
+//! Each destination has two outboxes ([`ShardId::copy_outbox`]). The receipt outbox holds receipts.
+//! The copy outbox holds message copies for the senders' other devices, and subscription changes
+//! ([`contacts`](crate::shard::accounts::contacts)). The copy outbox has its own limits, so it
+//! never blocks an ack.
 //!
 //! Rows are numbered per destination. The leader's outbox relay sends them in order, and they are
 //! deleted once the destination has committed them. A watermark has one row per (destination, user,
-//! peer, status). When it advances, it gets a new number and the old row is deleted, so an
-//! in-flight copy of the old row is harmless. Only a row for an earlier incarnation of the peer is
-//! kept. *Expired* receipts are never merged with earlier ones, so an *expired* receipt never
-//! arrives after a watermark that covers it. Items for users on the same shard take the same path.
+//! peer, status). When the watermark advances, it gets a row with a new number and the old row is
+//! deleted, so an in-flight copy of the old row is harmless. The old row is kept only if it refers
+//! to an earlier incarnation of the peer. *Expired* receipts are never merged with earlier
+//! receipts, so an *expired* receipt never arrives after a watermark that covers it. Items for
+//! users on the same shard take the same path.
 
 use std::collections::BTreeMap;
 
 use prost::Message as _;
 use roost_base::auth::ClusterSecret;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     GroupMessage, Membership, MessageCopy, Number, OutboxHead, OutboxItem, OutboxRow, OutboxTrim,
@@ -30,7 +31,7 @@ use super::numbered_rows;
 use super::rejection::{done, rejected};
 use crate::shard::queue::entries::entry_bytes;
 use crate::storage::Error;
-use crate::storage::keys::{Home, Key};
+use crate::storage::keys::{Key, StatePrefix};
 
 /// Maximum number of rows that one `OutboxTrim` command deletes.
 const TRIM_STEP_ROWS_MAX: usize = 4096;
@@ -39,8 +40,8 @@ const TRIM_STEP_ROWS_MAX: usize = 4096;
 const TRIM_STEP_BYTES_MAX: u64 = 4 << 20;
 
 /// Maximum number and total size of the copies pending for one destination. Copies accumulate only
-/// while the destination has no leader or its disks are full. Beyond this limit, messages from its
-/// users with multiple devices get the retryable `OVERLOADED`.
+/// while the destination has no leader or its disks are full. Beyond this limit, messages from that
+/// shard's users who have multiple devices get the retryable `OVERLOADED`.
 pub(crate) const COPIES_MAX: u64 = 100_000;
 const COPY_BYTES_MAX: u64 = 64 << 20;
 
@@ -48,8 +49,8 @@ const COPY_BYTES_MAX: u64 = 64 << 20;
 /// not block group changes.
 const NOTICE_LIMIT_FACTOR: u64 = 2;
 
-/// Maximum number of members in one group message row. Each of them gets an entry within a single
-/// command.
+/// Maximum number of members in one group message row. The destination appends an entry for each of
+/// them within a single command.
 const GROUP_ROW_USERS_MAX: usize = 128;
 
 /// A receipt and the user or group that it is addressed to.
@@ -62,38 +63,41 @@ pub(crate) fn enqueue_receipts(
     ctx: &mut ApplyContext<'_, '_>,
     receipts: Vec<OutgoingReceipt>,
 ) -> Result<bool, Error> {
-    let (home, shards, secret) = (ctx.home(), ctx.shards, ctx.secret);
+    let (prefix, shards, secret) = (ctx.prefix(), ctx.shards, ctx.secret);
     let indexes = receipts.iter().filter_map(|(to, receipt)| {
         let destination = ShardId::of_str(to, shards);
-        index_key(secret, home, destination, to, as_receipt(receipt)?)
+        index_key(secret, prefix, destination, to, as_receipt(receipt)?)
     });
     ctx.txn.fetch(indexes)?;
-    let mut newest = Vec::with_capacity(receipts.len());
+    let mut newest_rows = Vec::with_capacity(receipts.len());
     let mut required_rows: BTreeMap<ShardId, u64> = BTreeMap::new();
     for (to, receipt) in &receipts {
         let row = match as_receipt(receipt) {
             Some(receipt) => WatermarkRow::find(ctx, to, receipt)?,
             None => None,
         };
-        let replaces_row = row.as_ref().is_some_and(|row| row.replaceable.is_some());
+        let replaces_row = row
+            .as_ref()
+            .is_some_and(|row| row.replaceable_receipt.is_some());
         let needs_capacity = !replaces_row && !matches!(receipt, Content::GroupResponse(_));
         *required_rows.entry(ctx.shard_of(to)).or_default() += u64::from(needs_capacity);
-        newest.push(row);
+        newest_rows.push(row);
     }
     for (destination, rows) in required_rows {
-        let used = load_head(ctx, destination)?.rows;
-        if rows > 0 && used.saturating_add(rows) > ctx.limits.outbox_rows_max {
+        let used_rows = load_head(ctx, destination)?.rows;
+        if rows > 0 && used_rows.saturating_add(rows) > ctx.limits.outbox_rows_max {
             return Ok(false);
         }
     }
-    for ((to, receipt), newest) in receipts.into_iter().zip(newest) {
-        enqueue_receipt(ctx, to, receipt, newest)?;
+    for ((to, receipt), newest_rows) in receipts.into_iter().zip(newest_rows) {
+        enqueue_receipt(ctx, to, receipt, newest_rows)?;
     }
     Ok(true)
 }
 
-/// Whether the outbox accepts more read marks. They leave half of it for acks: a member can set any
-/// number of read marks while the group's shard is unavailable, and that must not stall queues.
+/// Whether the outbox accepts more read marks. Read marks may use only half of the outbox, leaving
+/// the rest for acks: a member can set any number of read marks while the group's shard is
+/// unavailable, and that must not stall queues.
 pub(crate) fn has_capacity_for_read_marks(
     ctx: &mut ApplyContext<'_, '_>,
     to: &str,
@@ -141,7 +145,7 @@ pub(crate) fn blocked_recipients(
     to: &[Recipient],
     message: &Envelope,
 ) -> Result<Vec<String>, Error> {
-    let mut blocked = Vec::new();
+    let mut blocked_users = Vec::new();
     let factor = if message.from.is_empty() {
         NOTICE_LIMIT_FACTOR
     } else {
@@ -152,14 +156,14 @@ pub(crate) fn blocked_recipients(
         let rows = members.len().div_ceil(GROUP_ROW_USERS_MAX) as u64;
         let bytes = head.copy_bytes.saturating_add(rows * entry_bytes(message));
         if head.rows + rows > factor * COPIES_MAX || bytes > factor * COPY_BYTES_MAX {
-            blocked.extend(members.into_iter().map(|member| member.user));
+            blocked_users.extend(members.into_iter().map(|member| member.user));
         }
     }
-    Ok(blocked)
+    Ok(blocked_users)
 }
 
 /// Enqueues a group message or notice for the given users. The caller must have checked the
-/// capacity, unless `membership` is a leave: that is exempt because each member leaves only once.
+/// capacity, unless `membership` is `Leave`, which is exempt because each member leaves only once.
 pub(crate) fn enqueue_group_message(
     ctx: &mut ApplyContext<'_, '_>,
     to: &[Recipient],
@@ -225,8 +229,9 @@ pub(crate) fn enqueue_subscription(
     Ok(true)
 }
 
-/// Appends a reconciliation item to the copies outbox, in order with [`enqueue_subscription`] and
-/// [`enqueue_group_message`]. The caller limits the number of such rows using [`backlog`].
+/// Appends a reconciliation item to the copy outbox, so that it is ordered with the rows from
+/// [`enqueue_subscription`] and [`enqueue_group_message`]. The caller limits the number of
+/// reconciliation rows using [`backlog`].
 pub(crate) fn enqueue_item(
     ctx: &mut ApplyContext<'_, '_>,
     shard: ShardId,
@@ -250,7 +255,7 @@ pub(crate) fn overloaded() -> Outcome {
     )
 }
 
-/// Builds a receipt from a user to a sender, without the entries that it covers.
+/// Builds a receipt from a user to a sender. The caller fills in the entries that it covers.
 pub(crate) fn receipt(name: &str, user: &User, status: Status) -> Receipt {
     Receipt {
         peer: name.to_owned(),
@@ -261,12 +266,12 @@ pub(crate) fn receipt(name: &str, user: &User, status: Status) -> Receipt {
 }
 
 /// Builds a receipt from a user for all of a sender's messages up to a seq. Lost ranges are listed
-/// so that it does not cover them.
+/// so that the receipt does not cover them.
 pub(crate) fn watermark(name: &str, user: &User, status: Status, up_to_seq: u64) -> Receipt {
-    let lost = user.lost.iter().filter(|range| range.first <= up_to_seq);
+    let lost_ranges = user.lost.iter().filter(|range| range.first <= up_to_seq);
     Receipt {
         up_to_seq,
-        lost: lost.copied().collect(),
+        lost: lost_ranges.copied().collect(),
         ..receipt(name, user, status)
     }
 }
@@ -279,7 +284,7 @@ pub(crate) fn is_watermark(receipt: &Receipt) -> bool {
 
 /// Deletes a bounded number of rows that the destination has committed.
 pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<Outcome, Error> {
-    let (home, secret) = (ctx.home(), ctx.secret);
+    let (prefix, secret) = (ctx.prefix(), ctx.secret);
     let destination = ShardId(trim.destination);
     let mut head = load_head(ctx, destination)?;
     let number = trim.number.min(head.next_number - 1);
@@ -293,7 +298,7 @@ pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<
     };
     let indexes = rows.iter().filter_map(|(_, item)| {
         let receipt = as_receipt(item.content.as_ref()?)?;
-        index_key(secret, home, destination, &item.to, receipt)
+        index_key(secret, prefix, destination, &item.to, receipt)
     });
     ctx.txn.fetch(indexes)?;
     for (number, item) in rows {
@@ -313,9 +318,9 @@ fn load_trim_batch(
     first: u64,
     last: u64,
 ) -> Result<(Vec<(u64, OutboxItem)>, bool), Error> {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     let numbers = first..last.saturating_add(1);
-    let key = |number| Key::Outbox(home, destination, number);
+    let key = |number| Key::Outbox(prefix, destination, number);
     let (mut rows, mut bytes) = (Vec::new(), 0);
     for row in numbered_rows::rows(&*ctx.txn, numbers, key) {
         let (number, row): (u64, OutboxRow) = row?;
@@ -329,32 +334,33 @@ fn load_trim_batch(
     Ok((rows, true))
 }
 
-/// Enqueues a receipt, replacing the newest row if that holds an earlier value of the same
+/// Enqueues a receipt, replacing the newest row if that row holds an earlier value of the same
 /// watermark.
 fn enqueue_receipt(
     ctx: &mut ApplyContext<'_, '_>,
     to: String,
     content: Content,
-    newest: Option<WatermarkRow>,
+    newest_row: Option<WatermarkRow>,
 ) -> Result<(), Error> {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     let destination = ctx.shard_of(&to);
     let mut head = load_head(ctx, destination)?;
-    let is_indexed = newest.is_some();
+    let is_indexed = newest_row.is_some();
     if let Some(WatermarkRow {
         number,
-        replaceable: Some(old),
-    }) = newest
+        replaceable_receipt: Some(old_receipt),
+    }) = newest_row
     {
-        if as_receipt(&content).is_some_and(|receipt| receipt.up_to_seq <= old.up_to_seq) {
+        if as_receipt(&content).is_some_and(|receipt| receipt.up_to_seq <= old_receipt.up_to_seq) {
             return Ok(());
         }
-        ctx.txn.delete_row(&Key::Outbox(home, destination, number));
+        ctx.txn
+            .delete_row(&Key::Outbox(prefix, destination, number));
         head.rows -= 1;
     }
     let number = head.next_number;
     let index = as_receipt(&content)
-        .and_then(|receipt| index_key(ctx.secret, home, destination, &to, receipt));
+        .and_then(|receipt| index_key(ctx.secret, prefix, destination, &to, receipt));
     if let Some(index) = index {
         if is_indexed {
             ctx.txn.put_row(&index, &Number { number })
@@ -374,7 +380,7 @@ fn append_row(
     mut head: OutboxHead,
     item: OutboxItem,
 ) {
-    let key = Key::Outbox(ctx.home(), destination, head.next_number);
+    let key = Key::Outbox(ctx.prefix(), destination, head.next_number);
     head.next_number += 1;
     head.rows += 1;
     ctx.txn.put_new_row(&key, &OutboxRow { item: Some(item) });
@@ -403,7 +409,7 @@ struct WatermarkRow {
     number: u64,
     /// The row's receipt, if the new watermark replaces it. `None` for a receipt of an earlier
     /// incarnation, which covers different messages and is kept.
-    replaceable: Option<Receipt>,
+    replaceable_receipt: Option<Receipt>,
 }
 
 impl WatermarkRow {
@@ -412,22 +418,23 @@ impl WatermarkRow {
         to: &str,
         receipt: &Receipt,
     ) -> Result<Option<Self>, Error> {
-        let (home, destination) = (ctx.home(), ctx.shard_of(to));
-        let Some(index) = index_key(ctx.secret, home, destination, to, receipt) else {
+        let (prefix, destination) = (ctx.prefix(), ctx.shard_of(to));
+        let Some(index) = index_key(ctx.secret, prefix, destination, to, receipt) else {
             return Ok(None);
         };
         let Some(Number { number }) = ctx.txn.row(&index)? else {
             return Ok(None);
         };
-        let key = Key::Outbox(home, destination, number);
+        let key = Key::Outbox(prefix, destination, number);
         let row: Option<OutboxRow> = ctx.txn.row(&key)?;
-        let previous = row.and_then(|row| match row.item?.content? {
+        let previous_receipt = row.and_then(|row| match row.item?.content? {
             Content::Receipt(receipt) => Some(receipt),
             _ => None,
         });
         Ok(Some(Self {
             number,
-            replaceable: previous.filter(|old| old.incarnation == receipt.incarnation),
+            replaceable_receipt: previous_receipt
+                .filter(|old_receipt| old_receipt.incarnation == receipt.incarnation),
         }))
     }
 }
@@ -436,31 +443,32 @@ impl WatermarkRow {
 /// receipts.
 fn index_key(
     secret: &ClusterSecret,
-    home: Home,
+    prefix: StatePrefix,
     destination: ShardId,
     to: &str,
     receipt: &Receipt,
 ) -> Option<Key<'static>> {
     is_watermark(receipt).then(|| {
         let (to, peer) = (secret.user_hash(to), secret.user_hash(&receipt.peer));
-        Key::OutboxIndex(home, destination, to, peer, receipt.status())
+        Key::OutboxIndex(prefix, destination, to, peer, receipt.status())
     })
 }
 
-/// Deletes a row, and its index row if that still points to it.
+/// Deletes a row, along with its index row if the index still points to it.
 fn delete_row(
     ctx: &mut ApplyContext<'_, '_>,
     destination: ShardId,
     number: u64,
     item: &OutboxItem,
 ) -> Result<(), Error> {
-    let home = ctx.home();
-    ctx.txn.delete_row(&Key::Outbox(home, destination, number));
+    let prefix = ctx.prefix();
+    ctx.txn
+        .delete_row(&Key::Outbox(prefix, destination, number));
     if let Some(index) = item
         .content
         .as_ref()
         .and_then(as_receipt)
-        .and_then(|receipt| index_key(ctx.secret, home, destination, &item.to, receipt))
+        .and_then(|receipt| index_key(ctx.secret, prefix, destination, &item.to, receipt))
         && ctx.txn.row(&index)? == Some(Number { number })
     {
         ctx.txn.delete_row(&index);
@@ -469,7 +477,7 @@ fn delete_row(
 }
 
 fn load_head(ctx: &mut ApplyContext<'_, '_>, destination: ShardId) -> Result<OutboxHead, Error> {
-    let key = Key::OutboxHead(ctx.home(), destination);
+    let key = Key::OutboxHead(ctx.prefix(), destination);
     let head: Option<OutboxHead> = ctx.txn.hot(&key)?;
     Ok(head.unwrap_or(OutboxHead {
         next_number: 1,
@@ -478,6 +486,6 @@ fn load_head(ctx: &mut ApplyContext<'_, '_>, destination: ShardId) -> Result<Out
 }
 
 fn put_head(ctx: &mut ApplyContext<'_, '_>, destination: ShardId, head: OutboxHead) {
-    let key = Key::OutboxHead(ctx.home(), destination);
+    let key = Key::OutboxHead(ctx.prefix(), destination);
     ctx.txn.put_hot(&key, head);
 }

@@ -2,23 +2,23 @@
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Inbound, InboundOutcome, Number, Outcome, outcome};
 
 use super::apply_context::ApplyContext;
 use crate::shard::accounts::contacts;
 use crate::shard::groups::{fan_out, group_receipts, management};
-use crate::shard::queue::{notices, receipts, sent_copies};
+use crate::shard::queue::{notices, receipt_inbox, sent_copies};
 use crate::shard::recovery::reconcile;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Applies each of a source shard's rows exactly once. Rows at or below the source's mark have
-/// already been applied.
+/// Applies each of a source shard's rows exactly once. Rows at or below the source's high-water
+/// mark have already been applied.
 pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result<Outcome, Error> {
     let source = ShardId(inbound.source);
-    let key = Key::InboundMark(ctx.home(), source);
+    let key = Key::InboundMark(ctx.prefix(), source);
     let mark: Number = ctx.txn.row(&key)?.unwrap_or_default();
     let (mut number, mut dropped) = (mark.number, 0);
     for row in &inbound.items {
@@ -28,7 +28,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result
         number = number.max(row.number);
         let Some(item) = &row.item else { continue };
         let is_applied = match &item.content {
-            Some(Content::Receipt(receipt)) => receipts::merge(ctx, &item.to, receipt)?,
+            Some(Content::Receipt(receipt)) => receipt_inbox::merge(ctx, &item.to, receipt)?,
             Some(Content::Copy(copy)) => sent_copies::accept(ctx, &item.to, copy)?,
             Some(Content::Subscription(change)) => {
                 contacts::handle_subscription(ctx, &item.to, change)?
@@ -43,7 +43,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result
             Some(Content::Undelivered(notice)) => {
                 notices::notify_undelivered(ctx, &item.to, notice)?
             }
-            Some(Content::ContactCheck(theirs)) => contacts::reconcile(ctx, &item.to, theirs)?,
+            Some(Content::ContactCheck(peer_entry)) => {
+                contacts::reconcile(ctx, &item.to, peer_entry)?
+            }
             Some(Content::Recovered(shard)) => reconcile::start_for_shard(ctx, *shard)?,
             None => false,
         };

@@ -2,7 +2,7 @@
 //! optimization and does not affect the result.
 
 use roost_base::auth::ClusterSecret;
-use roost_base::types::{UserId, validate_message_id};
+use roost_base::ids::{UserId, validate_message_id};
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Ack, Batch, Inbound, Send, Sender, User};
@@ -10,7 +10,7 @@ use roost_proto::storage::{Ack, Batch, Inbound, Send, Sender, User};
 use super::apply_context::ApplyContext;
 use super::outbox::is_watermark;
 use crate::shard::queue::dedup::PairId;
-use crate::storage::keys::{Home, Key};
+use crate::storage::keys::{Key, StatePrefix};
 use crate::storage::{Error, POINT_LOOKUPS_MAX};
 
 /// Maximum size of a queue whose entries are prefetched, in bytes. Entries are read together with
@@ -18,12 +18,13 @@ use crate::storage::{Error, POINT_LOOKUPS_MAX};
 const QUEUE_BYTES_MAX: u64 = 16 * 1024;
 /// Maximum number of bytes prefetched from all queues combined.
 const TOTAL_BYTES_MAX: u64 = 2 * 1024 * 1024;
-/// Maximum number of a conversation's newest dedup segments from which ids are prefetched.
+/// Maximum number of dedup segments per conversation from which ids are prefetched, starting with
+/// the newest.
 const SEGMENTS_MAX: usize = 8;
 
-/// Fetches the rows that the commands refer to, and then the rows that those refer to.
+/// Fetches the rows that the commands refer to, and then the rows that those rows refer to.
 pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(), Error> {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     ctx.txn.clear_fetched();
     let commands = batch.commands.iter().filter_map(|c| c.command.as_ref());
     let secret = ctx.secret;
@@ -39,9 +40,9 @@ pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(),
         match command {
             Kind::Send(send) => {
                 let pair = pair.iter();
-                keys.extend(pair.flat_map(|pair| [Key::User(home, &send.to), pair.key(home)]));
+                keys.extend(pair.flat_map(|pair| [Key::User(prefix, &send.to), pair.key(prefix)]));
             }
-            Kind::Ack(ack) => keys.extend(user_key(home, &ack.user)),
+            Kind::Ack(ack) => keys.extend(user_key(prefix, &ack.user)),
             Kind::Inbound(inbound) => collect_inbound_keys(ctx, inbound, &mut keys),
             _ => {}
         }
@@ -59,8 +60,8 @@ pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(),
 }
 
 /// Returns `None` for a malformed user id, which has no rows and must not become part of a key.
-fn user_key(home: Home, name: &str) -> Option<Key<'_>> {
-    UserId::is_valid(name).then_some(Key::User(home, name))
+fn user_key(prefix: StatePrefix, name: &str) -> Option<Key<'_>> {
+    UserId::is_valid(name).then_some(Key::User(prefix, name))
 }
 
 fn pair_id(secret: &ClusterSecret, send: &Send) -> Option<PairId> {
@@ -75,16 +76,22 @@ fn collect_inbound_keys<'k>(
     inbound: &'k Inbound,
     keys: &mut Vec<Key<'k>>,
 ) {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     for item in inbound.items.iter().filter_map(|row| row.item.as_ref()) {
-        keys.extend(user_key(home, &item.to));
+        keys.extend(user_key(prefix, &item.to));
         if let Some(Content::GroupMessage(message)) = &item.content {
-            let group = message.envelope.as_ref().map_or("", |it| &it.group);
+            let group = message
+                .envelope
+                .as_ref()
+                .map_or("", |envelope| &envelope.group);
             let names = message.to.iter().map(|member| &member.user[..]);
             let names = names.filter(|name| UserId::is_valid(name) && UserId::is_valid(group));
-            keys.extend(
-                names.flat_map(|name| [Key::User(home, name), Key::Membership(home, name, group)]),
-            );
+            keys.extend(names.flat_map(|name| {
+                [
+                    Key::User(prefix, name),
+                    Key::Membership(prefix, name, group),
+                ]
+            }));
         }
         let Some(Content::Receipt(receipt)) = &item.content else {
             continue;
@@ -92,7 +99,7 @@ fn collect_inbound_keys<'k>(
         let are_valid = UserId::is_valid(&item.to) && UserId::is_valid(&receipt.peer);
         if are_valid && is_watermark(receipt) {
             let peer = ctx.user_hash(&receipt.peer);
-            keys.push(Key::ReceiptIndex(home, &item.to, peer, receipt.status()));
+            keys.push(Key::ReceiptIndex(prefix, &item.to, peer, receipt.status()));
         }
     }
 }
@@ -104,16 +111,16 @@ fn collect_dedup_keys<'k>(
     pair: Option<PairId>,
     keys: &mut Vec<Key<'k>>,
 ) -> Result<(), Error> {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     let Some(pair) = pair else {
         return Ok(());
     };
-    let sender: Option<&Sender> = ctx.txn.hot_ref(&pair.key(home))?;
+    let sender: Option<&Sender> = ctx.txn.hot_ref(&pair.key(prefix))?;
     let segments = sender.into_iter().flat_map(|sender| &sender.segments);
     for &segment in segments.rev().take(SEGMENTS_MAX) {
         let ids = send.items.iter().map(|item| &item.id);
         let ids = ids.filter(|id| validate_message_id(id).is_ok());
-        keys.extend(ids.map(|id| pair.id_key(home, segment, id)));
+        keys.extend(ids.map(|id| pair.id_key(prefix, segment, id)));
     }
     Ok(())
 }
@@ -125,8 +132,8 @@ fn collect_entry_keys<'k>(
     budget: &mut u64,
     keys: &mut Vec<Key<'k>>,
 ) -> Result<(), Error> {
-    let home = ctx.home();
-    let Some(key) = user_key(home, &ack.user) else {
+    let prefix = ctx.prefix();
+    let Some(key) = user_key(prefix, &ack.user) else {
         return Ok(());
     };
     let Some(user): Option<&User> = ctx.txn.hot_ref(&key)? else {
@@ -141,7 +148,7 @@ fn collect_entry_keys<'k>(
     let count = seqs.end.saturating_sub(seqs.start);
     if user.bytes <= QUEUE_BYTES_MAX.min(*budget) && count <= POINT_LOOKUPS_MAX {
         *budget -= user.bytes;
-        keys.extend(seqs.map(|seq| Key::Entry(home, &ack.user, seq)));
+        keys.extend(seqs.map(|seq| Key::Entry(prefix, &ack.user, seq)));
     }
     Ok(())
 }

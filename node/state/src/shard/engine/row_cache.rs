@@ -1,8 +1,8 @@
 //! Cache of decoded rows that persists across batches: users, senders and their shares, outbox
-//! heads, and the applied row. Most batches touch the same rows, so they are decoded only once.
+//! heads, and the applied row. Most batches touch the same rows, so the rows are decoded only once.
 //!
-//! The cache is tied to one state. A caller that switches to another state, or discards a batch's
-//! writes, must start over with an empty [`RowCache`].
+//! The cache is tied to one replica's data. A caller that switches to different data, or discards a
+//! batch's writes, must start over with an empty [`RowCache`].
 
 use std::marker::PhantomData;
 
@@ -29,7 +29,7 @@ pub struct RowCache {
 /// A row type that is cached in decoded form during and between batches.
 pub trait HotRow: Message + Default + Clone + Sized {
     #[doc(hidden)]
-    fn table(known: &mut RowCache) -> &mut RowTable<Self>;
+    fn table(cache: &mut RowCache) -> &mut RowTable<Self>;
 }
 
 /// Maximum size of a table between transactions, measured in stored bytes. A larger table is
@@ -127,20 +127,20 @@ impl<R: HotRow> RowTable<R> {
     pub(crate) fn insert_clean(&mut self, key: Bytes, row: Option<R>) {
         let bytes = key.len() + row.as_ref().map_or(0, Message::encoded_len);
         self.bytes += bytes;
-        let cached = CachedRow {
+        let entry = CachedRow {
             row,
             is_dirty: false,
             bytes,
         };
-        self.rows.insert(key, cached);
+        self.rows.insert(key, entry);
     }
 
     /// Takes a cached row out so that it can be modified without cloning. The row appears absent
     /// until it is put back, so it must not be looked up or [written](Self::write) in the meantime.
     pub(crate) fn take(&mut self, key: &[u8]) -> (RowIndex<R>, Option<R>) {
-        let cached = self.rows.get_full_mut(key);
-        let (index, _, cached) = cached.expect("a row must be loaded before it is taken");
-        let row = cached.row.take();
+        let entry = self.rows.get_full_mut(key);
+        let (index, _, entry) = entry.expect("a row must be loaded before it is taken");
+        let row = entry.row.take();
         let slot = RowIndex {
             index,
             exists: row.is_some(),
@@ -149,13 +149,13 @@ impl<R: HotRow> RowTable<R> {
         (slot, row)
     }
 
-    /// Puts back a taken row, modified or not. A row that was absent and is unmodified stays
-    /// absent.
+    /// Puts back a row that was taken out, whether or not it was modified. A row that was absent
+    /// and is unmodified stays absent.
     pub(crate) fn put_back(&mut self, slot: RowIndex<R>, row: R, has_changed: bool) {
-        let cached = &mut self.rows[slot.index];
-        cached.row = (slot.exists || has_changed).then_some(row);
-        if has_changed && !cached.is_dirty {
-            cached.is_dirty = true;
+        let entry = &mut self.rows[slot.index];
+        entry.row = (slot.exists || has_changed).then_some(row);
+        if has_changed && !entry.is_dirty {
+            entry.is_dirty = true;
             self.dirty.push(slot.index);
         }
     }
@@ -168,25 +168,25 @@ impl<R: HotRow> RowTable<R> {
                 self.rows.len() - 1
             }
         };
-        let cached = &mut self.rows[slot];
-        cached.row = row;
-        if !cached.is_dirty {
-            cached.is_dirty = true;
+        let entry = &mut self.rows[slot];
+        entry.row = row;
+        if !entry.is_dirty {
+            entry.is_dirty = true;
             self.dirty.push(slot);
         }
     }
 
     fn write(&mut self, put: &mut impl FnMut(&Bytes, Option<Bytes>)) {
         for slot in self.dirty.drain(..) {
-            let (key, cached) = self
+            let (key, entry) = self
                 .rows
                 .get_index_mut(slot)
                 .expect("row indexes are stable");
-            cached.is_dirty = false;
-            let value = cached.row.as_ref().map(|row| value::encode(key, row));
-            self.bytes -= cached.bytes;
-            cached.bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
-            self.bytes += cached.bytes;
+            entry.is_dirty = false;
+            let value = entry.row.as_ref().map(|row| value::encode(key, row));
+            self.bytes -= entry.bytes;
+            entry.bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
+            self.bytes += entry.bytes;
             put(key, value);
         }
     }

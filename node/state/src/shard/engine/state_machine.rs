@@ -1,8 +1,8 @@
 //! Applies batches by dispatching each command to its module.
 
-use roost_base::admission;
+use roost_base::admission_policy;
 use roost_base::auth::ClusterSecret;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::{Batch, Command, Outcome};
 use roost_proto::v1::Code;
@@ -17,7 +17,7 @@ use crate::shard::accounts::{
     service_accounts, settings, sign_up, sms_budget,
 };
 use crate::shard::groups::management;
-use crate::shard::queue::{accept, acks, dedup_sweep, expiry, receipts, sent_copies};
+use crate::shard::queue::{accept, acks, dedup_sweep, expiry, receipt_inbox, sent_copies};
 use crate::shard::recovery::renumber;
 use crate::shard::recovery::seq_gaps::Leap;
 use crate::storage::Error;
@@ -45,7 +45,7 @@ pub trait Machine: Send + Sync + 'static {
     ) -> Result<Option<String>, Error>;
 
     /// Whether every replica applies entries immediately and acts on the effects. Otherwise only
-    /// the leader does.
+    /// the leader does so.
     fn has_effects_on_all_replicas(&self) -> bool {
         false
     }
@@ -99,7 +99,7 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
     let Some(command) = &command.command else {
         return Ok(rejected(Code::Internal, "empty command"));
     };
-    let subject = admission::command(command).subject;
+    let subject = admission_policy::command(command).subject;
     if subject.is_some_and(|user| !ctx.owns(user)) {
         return Ok(rejected(
             Code::Invalid,
@@ -110,7 +110,7 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         Kind::Send(send) => accept::send(ctx, send),
         Kind::Ack(ack) => acks::ack(ctx, ack),
         Kind::Read(read) => sent_copies::mark_read(ctx, read),
-        Kind::ReceiptAck(ack) => receipts::ack(ctx, ack),
+        Kind::ReceiptAck(ack) => receipt_inbox::ack(ctx, ack),
         Kind::AddDevice(add) => devices::add(ctx, add),
         Kind::RemoveDevice(remove) => devices::remove(ctx, remove),
         Kind::RemoveAccount(remove) => lifecycle::remove_account(ctx, remove),

@@ -24,7 +24,7 @@ pub(crate) fn run(ctx: &mut ApplyContext<'_, '_>, run: &RunJob) -> Result<Outcom
     // A job can make an earlier external job obsolete. Loop so that a retry of the command finds
     // nothing to do.
     loop {
-        let before = count;
+        let previous_count = count;
         for &id in run.jobs.iter().filter(|id| id.due_ms <= now) {
             let Some(job) = timers::get(ctx, id)? else {
                 continue;
@@ -38,7 +38,7 @@ pub(crate) fn run(ctx: &mut ApplyContext<'_, '_>, run: &RunJob) -> Result<Outcom
             count += 1;
             run_one(ctx, id, &job)?;
         }
-        if count == before {
+        if count == previous_count {
             return Ok(done(false));
         }
     }
@@ -73,7 +73,7 @@ pub(crate) fn finish(ctx: &mut ApplyContext<'_, '_>, finish: &FinishJob) -> Resu
     let due_ms = finish.retry_at_ms.max(earliest_ms);
     let retry_id = JobId { due_ms, ..id };
     let is_done = finish.retry_at_ms == 0;
-    let next = Job {
+    let retry_job = Job {
         failures: job.failures.saturating_add(1),
         ..job.clone()
     };
@@ -83,12 +83,17 @@ pub(crate) fn finish(ctx: &mut ApplyContext<'_, '_>, finish: &FinishJob) -> Resu
         }
         Some(job::Job::Wake(wake)) if is_done => push_targets::schedule_repeat(ctx, id, wake)?,
         Some(job::Job::Wake(wake)) if due_ms >= expires_ms => push_targets::abandon(ctx, id, wake)?,
-        Some(job::Job::Wake(wake)) => push_targets::reschedule(ctx, id, retry_id, wake, next)?,
+        Some(job::Job::Wake(wake)) => push_targets::reschedule(ctx, id, retry_id, wake, retry_job)?,
         Some(job::Job::CallWebhook(service)) => {
-            webhooks::resume(ctx, service, id, (!is_done).then_some((retry_id, next)))?;
+            webhooks::resume(
+                ctx,
+                service,
+                id,
+                (!is_done).then_some((retry_id, retry_job)),
+            )?;
         }
         _ if is_done || due_ms >= expires_ms => {}
-        _ => timers::put(ctx, retry_id, &next),
+        _ => timers::put(ctx, retry_id, &retry_job),
     }
     Ok(done(false))
 }

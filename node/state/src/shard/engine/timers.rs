@@ -6,7 +6,7 @@ use super::apply_context::ApplyContext;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Lifetime of a PIN, measured from its request. An expired PIN is no longer sent, either.
+/// Lifetime of a PIN, measured from its request. A PIN that has expired is also no longer sent.
 pub const PIN_TTL_MS: u64 = 10 * 60 * 1000;
 
 /// Adds a job. `due_ms` is in shard time.
@@ -28,16 +28,16 @@ pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, due_ms: u64, work: job::Job) -
 
 /// Returns the job with the given id, if it is still pending.
 pub(crate) fn get(ctx: &ApplyContext<'_, '_>, id: JobId) -> Result<Option<Job>, Error> {
-    ctx.txn.row(&Key::Job(ctx.home(), id.due_ms, id.number))
+    ctx.txn.row(&Key::Job(ctx.prefix(), id.due_ms, id.number))
 }
 
 pub(crate) fn put(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) {
-    let key = Key::Job(ctx.home(), id.due_ms, id.number);
+    let key = Key::Job(ctx.prefix(), id.due_ms, id.number);
     ctx.txn.put_row(&key, job);
 }
 
 pub(crate) fn remove(ctx: &mut ApplyContext<'_, '_>, id: JobId) {
-    let key = Key::Job(ctx.home(), id.due_ms, id.number);
+    let key = Key::Job(ctx.prefix(), id.due_ms, id.number);
     ctx.txn.delete_row(&key);
 }
 
@@ -52,8 +52,8 @@ pub(crate) fn schedule_group_maintenance(
     if user.group_job.is_some_and(|job| job.due_ms <= due_ms) {
         return;
     }
-    if let Some(later) = user.group_job {
-        remove(ctx, later);
+    if let Some(later_job) = user.group_job {
+        remove(ctx, later_job);
     }
     let job = job::Job::MaintainGroup(group.to_owned());
     user.group_job = Some(add(ctx, due_ms, job));

@@ -1,8 +1,8 @@
-//! The view of the state that commands have while batches are applied: the stored rows, overlaid
+//! The view of the state that commands see while batches are applied: the stored rows, overlaid
 //! with all pending writes.
 //!
 //! Rows that many commands touch are *hot*: they are cached in decoded form ([`RowCache`]) and
-//! encoded once, at the end. All other rows are encoded on write.
+//! encoded once, at the end of the transaction. All other rows are encoded on write.
 
 use std::collections::{BTreeMap, HashMap, btree_map};
 use std::iter::Peekable;
@@ -14,7 +14,7 @@ use prost::Message;
 use roost_proto::storage::User;
 
 use super::row_cache::{HotRow, RowCache, RowIndex};
-use crate::storage::keys::{Home, Key};
+use crate::storage::keys::{Key, StatePrefix};
 use crate::storage::{self, Column, Op, Read, Rows, value};
 
 /// The new state of a row.
@@ -22,7 +22,8 @@ use crate::storage::{self, Column, Op, Read, Rows, value};
 struct PendingWrite {
     /// `None` if the row is deleted.
     value: Option<Bytes>,
-    /// Whether the row is absent from the store. If so, deleting it again requires no write.
+    /// Whether the row is absent from the store. If so, deleting it in the same transaction
+    /// requires no write.
     is_new: bool,
     /// Whether the row was deleted and then set again in this transaction. The store receives both
     /// writes, because it deletes entries with RocksDB's `SingleDelete`, which allows only one put
@@ -30,43 +31,43 @@ struct PendingWrite {
     is_replaced: bool,
 }
 
-/// Reads from the store and buffers writes. All rows are in the state column and addressed by
-/// encoded key.
+/// A transaction that reads from the store and buffers writes. All rows are in the state column
+/// family and are addressed by encoded key.
 pub struct Txn<'a> {
     store: &'a dyn Read,
-    home: Home,
-    /// Deleted ranges. These deletes precede everything in `written`.
+    prefix: StatePrefix,
+    /// Deleted ranges. These deletes precede everything in `pending_writes`.
     deleted_ranges: Vec<Range<Bytes>>,
-    written: BTreeMap<Bytes, PendingWrite>,
+    pending_writes: BTreeMap<Bytes, PendingWrite>,
     /// Rows prefetched by [`Txn::fetch`], as stored.
-    fetched: HashMap<Bytes, Option<Bytes>, RandomState>,
+    prefetched_rows: HashMap<Bytes, Option<Bytes>, RandomState>,
     cache: RowCache,
 }
 
 impl<'a> Txn<'a> {
     /// Starts a transaction on a replica's state.
     #[must_use]
-    pub fn new(store: &'a dyn Read, home: Home) -> Self {
-        Self::with_cache(store, home, RowCache::default())
+    pub fn new(store: &'a dyn Read, prefix: StatePrefix) -> Self {
+        Self::with_cache(store, prefix, RowCache::default())
     }
 
     /// Like [`Txn::new`], but reuses the row cache of the previous transaction.
     #[must_use]
-    pub fn with_cache(store: &'a dyn Read, home: Home, cache: RowCache) -> Self {
+    pub fn with_cache(store: &'a dyn Read, prefix: StatePrefix, cache: RowCache) -> Self {
         Self {
             store,
-            home,
+            prefix,
             deleted_ranges: Vec::new(),
-            written: BTreeMap::new(),
-            fetched: HashMap::default(),
+            pending_writes: BTreeMap::new(),
+            prefetched_rows: HashMap::default(),
             cache,
         }
     }
 
-    /// Returns the replica and generation of the state.
+    /// Returns the key prefix of the state, which consists of the replica and generation.
     #[must_use]
-    pub fn home(&self) -> Home {
-        self.home
+    pub fn prefix(&self) -> StatePrefix {
+        self.prefix
     }
 
     /// Returns all writes: range deletes first, then individual rows in key order.
@@ -81,10 +82,10 @@ impl<'a> Txn<'a> {
     pub fn finish(mut self) -> (Vec<Op>, RowCache) {
         self.flush();
         self.cache.shrink();
-        let mut ops = Vec::with_capacity(self.deleted_ranges.len() + self.written.len());
+        let mut ops = Vec::with_capacity(self.deleted_ranges.len() + self.pending_writes.len());
         let ranges = self.deleted_ranges.into_iter();
         ops.extend(ranges.map(|range| Op::DeleteRange(Column::State, range)));
-        for (key, row) in self.written {
+        for (key, row) in self.pending_writes {
             if row.is_replaced || row.value.is_none() {
                 ops.push(Op::Delete(Column::State, key.clone()));
             }
@@ -100,10 +101,10 @@ impl<'a> Txn<'a> {
     /// # Errors
     /// Fails on a storage error.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
-        match self.written.get(key) {
+        match self.pending_writes.get(key) {
             Some(row) => Ok(row.value.clone()),
             None if is_range_deleted(&self.deleted_ranges, key) => Ok(None),
-            None => match self.fetched.get(key) {
+            None => match self.prefetched_rows.get(key) {
                 Some(value) => Ok(value.clone()),
                 None => self.store.get(Column::State, key),
             },
@@ -116,27 +117,27 @@ impl<'a> Txn<'a> {
     /// # Errors
     /// Fails on a storage error.
     pub fn fetch<'k>(&mut self, keys: impl Iterator<Item = Key<'k>>) -> Result<(), storage::Error> {
-        let missing = keys.filter_map(|key| {
+        let missing_keys = keys.filter_map(|key| {
             let bytes = key.bytes();
             let is_loaded = self.cache.contains(&key, &bytes)
-                || self.written.contains_key(&bytes[..])
-                || self.fetched.contains_key(&bytes[..]);
+                || self.pending_writes.contains_key(&bytes[..])
+                || self.prefetched_rows.contains_key(&bytes[..]);
             (!is_loaded).then(|| Bytes::copy_from_slice(&bytes))
         });
-        let mut keys: Vec<Bytes> = missing.collect();
+        let mut keys: Vec<Bytes> = missing_keys.collect();
         // Prefetching a single row saves nothing.
         if keys.len() > 1 {
             keys.sort_unstable();
             keys.dedup();
             let values = self.store.get_many(Column::State, &keys)?;
-            self.fetched.extend(keys.into_iter().zip(values));
+            self.prefetched_rows.extend(keys.into_iter().zip(values));
         }
         Ok(())
     }
 
     /// Discards the rows prefetched by [`Txn::fetch`]. Each batch needs different rows.
     pub fn clear_fetched(&mut self) {
-        self.fetched.clear();
+        self.prefetched_rows.clear();
     }
 
     /// Sets a key. Not for hot rows.
@@ -145,7 +146,7 @@ impl<'a> Txn<'a> {
     }
 
     fn set(&mut self, key: Bytes, value: Bytes, is_new: bool) {
-        match self.written.entry(key) {
+        match self.pending_writes.entry(key) {
             btree_map::Entry::Vacant(row) => {
                 row.insert(PendingWrite {
                     value: Some(value),
@@ -163,7 +164,7 @@ impl<'a> Txn<'a> {
 
     /// Deletes a key, if it exists. Not for hot rows.
     pub fn delete(&mut self, key: Bytes) {
-        match self.written.entry(key) {
+        match self.pending_writes.entry(key) {
             btree_map::Entry::Occupied(row) if row.get().is_new => drop(row.remove()),
             row => *row.or_default() = PendingWrite::default(),
         }
@@ -172,7 +173,7 @@ impl<'a> Txn<'a> {
     /// Deletes all keys in a half-open range. Not for hot rows.
     pub fn delete_range(&mut self, range: Range<Bytes>) {
         if range.start < range.end {
-            self.written.retain(|key, _| !range.contains(key));
+            self.pending_writes.retain(|key, _| !range.contains(key));
             self.deleted_ranges.push(range);
         }
     }
@@ -185,8 +186,8 @@ impl<'a> Txn<'a> {
         let end = range.end.max(range.start.clone());
         let range = range.start..end;
         Scan {
-            written: self.written.range(range.clone()).peekable(),
-            stored: self.store.scan(Column::State, range).peekable(),
+            pending_writes: self.pending_writes.range(range.clone()).peekable(),
+            stored_rows: self.store.scan(Column::State, range).peekable(),
             deleted_ranges: &self.deleted_ranges,
         }
     }
@@ -194,7 +195,7 @@ impl<'a> Txn<'a> {
     /// Encodes modified hot rows so that scans see them.
     pub fn flush(&mut self) {
         self.cache.write(&mut |key, value| {
-            self.written.entry(key.clone()).or_default().value = value;
+            self.pending_writes.entry(key.clone()).or_default().value = value;
         });
     }
 
@@ -288,7 +289,7 @@ impl<'a> Txn<'a> {
         Ok(R::table(&mut self.cache).take(&bytes))
     }
 
-    /// Puts back a taken row, modified or not.
+    /// Puts back a row that was taken out, whether or not it was modified.
     pub fn put_back<R: HotRow>(&mut self, slot: RowIndex<R>, row: R, has_changed: bool) {
         R::table(&mut self.cache).put_back(slot, row, has_changed);
     }
@@ -308,12 +309,12 @@ impl<'a> Txn<'a> {
     /// # Errors
     /// Same as [`Txn::row`].
     pub fn user(&mut self, name: &str) -> Result<Option<User>, storage::Error> {
-        self.hot(&Key::User(self.home, name))
+        self.hot(&Key::User(self.prefix, name))
     }
 
     /// Sets a user's row.
     pub fn put_user(&mut self, name: &str, user: User) {
-        self.put_hot(&Key::User(self.home, name), user);
+        self.put_hot(&Key::User(self.prefix, name), user);
     }
 
     fn set_hot<R: HotRow>(&mut self, key: &Key<'_>, value: Option<R>) {
@@ -323,8 +324,8 @@ impl<'a> Txn<'a> {
 
 /// Iterator returned by [`Txn::scan`].
 pub struct Scan<'a> {
-    written: Peekable<btree_map::Range<'a, Bytes, PendingWrite>>,
-    stored: Peekable<Rows<'a>>,
+    pending_writes: Peekable<btree_map::Range<'a, Bytes, PendingWrite>>,
+    stored_rows: Peekable<Rows<'a>>,
     deleted_ranges: &'a [Range<Bytes>],
 }
 
@@ -333,28 +334,28 @@ impl Iterator for Scan<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let stored = match self.stored.peek() {
+            let stored_key = match self.stored_rows.peek() {
                 Some(Ok((key, _))) => Some(key),
-                Some(Err(_)) => return self.stored.next(),
+                Some(Err(_)) => return self.stored_rows.next(),
                 None => None,
             };
-            let written = self.written.peek().map(|&(key, _)| key);
-            let stored_first = match (stored, written) {
+            let pending_key = self.pending_writes.peek().map(|&(key, _)| key);
+            let is_stored_first = match (stored_key, pending_key) {
                 (None, None) => return None,
-                (Some(stored), Some(written)) => stored < written,
-                (stored, None) => stored.is_some(),
+                (Some(stored_key), Some(pending_key)) => stored_key < pending_key,
+                (stored_key, None) => stored_key.is_some(),
                 (None, Some(_)) => false,
             };
-            if stored_first {
-                let row = self.stored.next()?;
+            if is_stored_first {
+                let row = self.stored_rows.next()?;
                 if !matches!(&row, Ok((key, _)) if is_range_deleted(self.deleted_ranges, key)) {
                     return Some(row);
                 }
             } else {
-                if stored == written {
-                    self.stored.next();
+                if stored_key == pending_key {
+                    self.stored_rows.next();
                 }
-                let (key, row) = self.written.next()?;
+                let (key, row) = self.pending_writes.next()?;
                 if let Some(value) = &row.value {
                     return Some(Ok((key.clone(), value.clone())));
                 }
@@ -363,7 +364,7 @@ impl Iterator for Scan<'_> {
     }
 }
 
-/// Always reads the state column, ignoring the column argument.
+/// Always reads the state column family, ignoring the column family argument.
 impl Read for Txn<'_> {
     fn get(&self, _: Column, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
         self.get(key)
@@ -382,14 +383,14 @@ fn is_range_deleted(deleted_ranges: &[Range<Bytes>], key: &[u8]) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use roost_base::types::{ReplicaId, ShardId};
+    use roost_base::ids::{ReplicaId, ShardId};
     use roost_proto::storage::OutboxHead;
 
     use super::super::row_cache::TABLE_BYTES_MAX;
     use super::*;
     use crate::storage::memory::MemoryStore;
 
-    const HOME: Home = Home {
+    const STATE_PREFIX: StatePrefix = StatePrefix {
         replica: ReplicaId(1),
         generation: 0,
     };
@@ -402,7 +403,7 @@ mod tests {
     }
 
     fn entries(txn: &mut Txn<'_>, name: &str) -> Option<u64> {
-        let user: Option<User> = txn.hot(&Key::User(HOME, name)).unwrap();
+        let user: Option<User> = txn.hot(&Key::User(STATE_PREFIX, name)).unwrap();
         user.map(|user| user.entries)
     }
 
@@ -411,22 +412,22 @@ mod tests {
     #[test]
     fn row_cache_carries_over_to_next_batch() {
         let store = MemoryStore::new();
-        let mut txn = Txn::new(&store, HOME);
+        let mut txn = Txn::new(&store, STATE_PREFIX);
         for (name, count) in [("ann", 1), ("bob", 2), ("eve", 3)] {
-            txn.put_hot(&Key::User(HOME, name), user(count));
+            txn.put_hot(&Key::User(STATE_PREFIX, name), user(count));
         }
         let (_, cache) = txn.finish();
 
-        let mut txn = Txn::with_cache(&store, HOME, cache);
+        let mut txn = Txn::with_cache(&store, STATE_PREFIX, cache);
         assert_eq!(entries(&mut txn, "ann"), Some(1));
-        txn.put_hot(&Key::User(HOME, "bob"), user(20));
-        txn.delete_hot::<User>(&Key::User(HOME, "eve"));
+        txn.put_hot(&Key::User(STATE_PREFIX, "bob"), user(20));
+        txn.delete_hot::<User>(&Key::User(STATE_PREFIX, "eve"));
         let (ops, cache) = txn.finish();
         assert_eq!(ops.len(), 2, "rows that were only read are not written");
 
-        let mut txn = Txn::with_cache(&store, HOME, cache);
-        let seen = ["ann", "bob", "eve"].map(|name| entries(&mut txn, name));
-        assert_eq!(seen, [Some(1), Some(20), None]);
+        let mut txn = Txn::with_cache(&store, STATE_PREFIX, cache);
+        let entry_counts = ["ann", "bob", "eve"].map(|name| entries(&mut txn, name));
+        assert_eq!(entry_counts, [Some(1), Some(20), None]);
     }
 
     /// The cached rows of one type stay within their limit and do not evict rows of other types.
@@ -434,14 +435,14 @@ mod tests {
     fn row_cache_is_bounded_per_type() {
         let store = MemoryStore::new();
         let mut cache = RowCache::default();
-        let head = Key::OutboxHead(HOME, ShardId(1));
+        let head = Key::OutboxHead(STATE_PREFIX, ShardId(1));
         let mut peak_bytes = 0;
         for number in 0..20_000 {
-            let mut txn = Txn::with_cache(&store, HOME, cache);
+            let mut txn = Txn::with_cache(&store, STATE_PREFIX, cache);
             if number == 0 {
                 txn.put_hot(&head, OutboxHead::default());
             }
-            txn.put_hot(&Key::User(HOME, &format!("user{number}")), user(1));
+            txn.put_hot(&Key::User(STATE_PREFIX, &format!("user{number}")), user(1));
             cache = txn.finish().1;
             peak_bytes = peak_bytes.max(cache.bytes());
         }
@@ -449,7 +450,7 @@ mod tests {
             (TABLE_BYTES_MAX / 2..=2 * TABLE_BYTES_MAX).contains(&peak_bytes),
             "{peak_bytes}"
         );
-        let mut txn = Txn::with_cache(&store, HOME, cache);
+        let mut txn = Txn::with_cache(&store, STATE_PREFIX, cache);
         let head: Option<OutboxHead> = txn.hot(&head).unwrap();
         assert_eq!(head, Some(OutboxHead::default()));
     }

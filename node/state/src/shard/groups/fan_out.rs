@@ -1,13 +1,14 @@
 //! Fan-out of a message from a group to all its members.
 //!
-//! A group accepts messages like a user's queue: each id once, in the sender's order. The message
-//! then goes through the outbox to the queues of all current members, in the order in which the
-//! group accepted it. One outbox row carries a single copy of the message for many members. Invited
-//! users are included, because only their own shard knows whether they have joined.
+//! A group accepts messages the same way as a user's queue: each id only once, and in the sender's
+//! order. The message then goes through the outbox to the queues of all current members, in the
+//! order in which the group accepted it. One outbox row carries a single copy of the message for
+//! many members. Invited users are included, because only their own shard knows whether they have
+//! joined.
 
 use bytes::Bytes;
 use prost::Message as _;
-use roost_base::types::UserHash;
+use roost_base::ids::UserHash;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     GroupMessage, GroupResponse, GroupRow, MemberRow, Membership, Recipient, User,
@@ -34,8 +35,8 @@ pub(crate) fn load_members(
     ctx: &ApplyContext<'_, '_>,
     group: &str,
 ) -> Result<Vec<(u64, MemberRow)>, Error> {
-    let home = ctx.home();
-    let key = |number| Key::Member(home, group, number);
+    let prefix = ctx.prefix();
+    let key = |number| Key::Member(prefix, group, number);
     numbered_rows::rows(&*ctx.txn, 0..u64::MAX, key).collect()
 }
 
@@ -48,7 +49,7 @@ pub(crate) struct GroupSender {
 
 impl GroupSender {
     pub(crate) fn load(ctx: &ApplyContext<'_, '_>, group: &str, user: &str) -> Result<Self, Error> {
-        let row: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.home(), group))?;
+        let row: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.prefix(), group))?;
         let row = row.unwrap_or_default();
         let mut members = load_members(ctx, group)?;
         let sender = members.iter().position(|(_, member)| member.user == user);
@@ -94,8 +95,8 @@ pub(crate) fn post(
     }
     group_receipts::start_tracking(ctx, group, user, number, &group_sender.recipients)?;
     let envelope = assign_seq(group, user, envelope);
-    let blocked = send(ctx, &group_sender.recipients, &envelope, ttl_ms)?;
-    notify_undelivered(ctx, group, &envelope, blocked)?;
+    let blocked_users = send(ctx, &group_sender.recipients, &envelope, ttl_ms)?;
+    notify_undelivered(ctx, group, &envelope, blocked_users)?;
     Ok(Ok(()))
 }
 
@@ -113,22 +114,31 @@ pub(crate) fn assign_seq(group: &str, user: &mut User, envelope: Envelope) -> En
     }
 }
 
-/// Enqueues a message or notice for the given members. Returns those whose shard's outbox is full.
+/// Enqueues a message or notice for the given members. Returns the members that were skipped
+/// because the outbox for their shard is full.
 pub(crate) fn send(
     ctx: &mut ApplyContext<'_, '_>,
     to: &[Recipient],
     envelope: &Envelope,
     ttl_ms: u64,
 ) -> Result<Vec<String>, Error> {
-    let blocked = outbox::blocked_recipients(ctx, to, envelope)?;
-    if blocked.is_empty() {
+    let blocked_users = outbox::blocked_recipients(ctx, to, envelope)?;
+    if blocked_users.is_empty() {
         outbox::enqueue_group_message(ctx, to, envelope, ttl_ms, Membership::Unchanged)?;
     } else {
-        let reachable = to.iter().filter(|it| !blocked.contains(&it.user));
-        let reachable: Vec<_> = reachable.cloned().collect();
-        outbox::enqueue_group_message(ctx, &reachable, envelope, ttl_ms, Membership::Unchanged)?;
+        let reachable_members = to
+            .iter()
+            .filter(|recipient| !blocked_users.contains(&recipient.user));
+        let reachable_members: Vec<_> = reachable_members.cloned().collect();
+        outbox::enqueue_group_message(
+            ctx,
+            &reachable_members,
+            envelope,
+            ttl_ms,
+            Membership::Unchanged,
+        )?;
     }
-    Ok(blocked)
+    Ok(blocked_users)
 }
 
 /// Appends a group message or notice to the queues of the members in this shard, and reports to the
@@ -147,7 +157,7 @@ pub(crate) fn deliver(
     );
     let mut response = GroupResponse {
         incarnation: message_ref.incarnation,
-        // A check is not a message, so no receipts are expected for it.
+        // A membership check is not a message, so no receipts are expected for it.
         message_ref: if message.membership() == Membership::Check {
             0
         } else {
@@ -155,10 +165,10 @@ pub(crate) fn deliver(
         },
         ..GroupResponse::default()
     };
-    // A notice is charged to the user who changed the group, so that more groups do not yield a
-    // larger share.
+    // A notice is charged to the user who changed the group, so that a user cannot obtain a larger
+    // queue share by using more groups.
     let holder = ctx.user_hash(change.as_ref().map_or(&envelope.from, |change| &change.by));
-    let mut undelivered = Vec::new();
+    let mut undelivered_users = Vec::new();
     for recipient in &message.to {
         let member = Member {
             user: &recipient.user,
@@ -190,10 +200,10 @@ pub(crate) fn deliver(
             ..envelope.clone()
         };
         if !append(ctx, member.user, envelope, ttl_ms, holder)? {
-            undelivered.push(recipient.user.clone());
+            undelivered_users.push(recipient.user.clone());
         }
     }
-    notify_undelivered(ctx, &envelope.group, envelope, undelivered)?;
+    notify_undelivered(ctx, &envelope.group, envelope, undelivered_users)?;
     if !(response.joined.is_empty() && response.absent.is_empty()) {
         let response = Content::GroupResponse(response);
         outbox::enqueue_receipts(ctx, vec![(envelope.group.clone(), response)])?;
@@ -211,7 +221,7 @@ fn update_membership(
     change: Option<&GroupNotice>,
     response: &mut GroupResponse,
 ) -> Result<bool, Error> {
-    let joined = match membership {
+    let membership_row = match membership {
         Membership::Leave => return memberships::leave(ctx, member),
         Membership::Join => memberships::join(ctx, member, change)?,
         Membership::Unchanged | Membership::Check => {
@@ -221,13 +231,13 @@ fn update_membership(
             memberships::rejoin(ctx, member, recipient.joined_at, change)?
         }
     };
-    match &joined {
+    match &membership_row {
         Some(row) => response
             .joined
             .push(memberships::recipient(member.user, row)),
         None => response.absent.push(recipient.clone()),
     }
-    Ok(joined.is_some())
+    Ok(membership_row.is_some())
 }
 
 /// Appends an entry to a member's queue. Returns false if the queue is full.
@@ -248,29 +258,31 @@ fn append(
         return Ok(true);
     }
     let bytes = entries::entry_bytes(&envelope);
-    let counted = match eviction::ensure_capacity(ctx, name, &mut user, holder, bytes)? {
-        Capacity::Available { counted } => Some(counted),
-        // The sender already has its response and will not retry, so the queue exceeds its limit
-        // until the entries are deleted.
+    let is_counted = match eviction::ensure_capacity(ctx, name, &mut user, holder, bytes)? {
+        Capacity::Available {
+            counted: is_counted,
+        } => Some(is_counted),
+        // The sender has already received its response and will not retry, so the queue is allowed
+        // to exceed its limit until the entries are deleted.
         Capacity::RetryLater => eviction::may_overfill(ctx, &user, bytes).then_some(true),
         Capacity::Exhausted(_) => None,
     };
-    if let Some(counted) = counted {
+    if let Some(is_counted) = is_counted {
         entries::append(
             ctx,
             name,
             &mut user,
             envelope,
             ttl_ms,
-            counted.then_some(holder),
+            is_counted.then_some(holder),
         )?;
     }
     ctx.txn.put_user(name, user);
-    Ok(counted.is_some())
+    Ok(is_counted.is_some())
 }
 
-/// Notifies the sender of a message about the members that will not receive it. Undelivered notices
-/// are not reported.
+/// Notifies the sender of a message about the members that will not receive it. Notices that cannot
+/// be delivered are not reported.
 fn notify_undelivered(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,

@@ -1,17 +1,18 @@
 //! Tracks which members of a group have received and read each message.
 //!
 //! Each member's shard reports the messages that the member has acked
-//! ([`delivery_receipts`](crate::shard::queue::delivery_receipts)) or read
+//! ([`delivery_receipts`](crate::shard::queue::delivery_tracking)) or read
 //! ([`read_marks`](crate::shard::queue::read_marks)). The sender gets a *delivered* receipt once
 //! all recipients have the message, and a *read* receipt once all have read it. A message therefore
 //! causes at most two receipts, regardless of group size. Per-member status is available on
-//! request. Users who turn out not to be members, or whose accounts were removed, are not waited
-//! for.
+//! request. The group does not wait for users who turn out not to be members or whose accounts were
+//! removed.
 //!
 //! A member set is a bitmap with one bit per slot in the group. The slot is in the low bits of the
-//! member number. A new member reuses the slot of one who left, under a different number, so the
-//! sets stay small. The sets of earlier messages still refer to the former member, because a member
-//! is reported only for messages after its [`MemberRow::since`](roost_proto::storage::MemberRow).
+//! member number. To keep the sets small, a new member reuses a former member's slot under a
+//! different member number. In the sets of earlier messages, that slot still refers to the former
+//! member, because a member is reported only for messages after their
+//! [`MemberRow::since`](roost_proto::storage::MemberRow).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,7 +24,7 @@ use roost_proto::v1::{self, Receipt, Status};
 
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::{numbered_rows, outbox, timers};
-use crate::shard::queue::delivery_receipts::push_seq;
+use crate::shard::queue::delivery_tracking::push_seq;
 use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 use crate::storage::keys::Key;
@@ -43,7 +44,8 @@ const READ_BACK_MAX: u64 = 1024;
 
 const SLOT_BITS: u32 = 10;
 
-/// Maximum number of members per group; each has its own slot. Adding more gets `QUEUE_FULL`.
+/// Maximum number of members per group; each has its own slot. Further additions are rejected with
+/// `QUEUE_FULL`.
 pub const MEMBERS_MAX: usize = 1 << SLOT_BITS;
 
 /// Seqs of the messages that have reached a new status, by sender and status.
@@ -93,7 +95,7 @@ pub(crate) fn start_tracking(
         accepted_ms: ctx.now(),
         ..GroupReceipts::default()
     };
-    let key = Key::GroupReceipts(ctx.home(), group, seq);
+    let key = Key::GroupReceipts(ctx.prefix(), group, seq);
     ctx.txn.put_new_row(&key, &receipts);
     let due_ms = ctx.now().saturating_add(RETENTION_MS);
     timers::schedule_group_maintenance(ctx, group, user, due_ms);
@@ -111,16 +113,16 @@ pub(crate) fn prune(
     user: &mut User,
     max: usize,
 ) -> Result<Option<u64>, Error> {
-    let (home, now) = (ctx.home(), ctx.now());
+    let (prefix, now) = (ctx.prefix(), ctx.now());
     let seqs = user.trimmed_seq + 1..user.next_seq;
     let oldest = load_rows(ctx, group, seqs, max + 1)?;
     for (index, (seq, receipts)) in oldest.iter().enumerate() {
         let due_ms = receipts.accepted_ms.saturating_add(RETENTION_MS);
-        let newer = seq_gaps::rank(user, user.next_seq) - seq_gaps::rank(user, *seq);
-        if index == max || due_ms > now && newer <= TRACKED_MESSAGES_MAX {
+        let newer_count = seq_gaps::rank(user, user.next_seq) - seq_gaps::rank(user, *seq);
+        if index == max || due_ms > now && newer_count <= TRACKED_MESSAGES_MAX {
             return Ok(Some(due_ms));
         }
-        let key = Key::GroupReceipts(home, group, *seq);
+        let key = Key::GroupReceipts(prefix, group, *seq);
         ctx.txn.delete_row(&key);
         user.trimmed_seq = *seq;
     }
@@ -188,7 +190,7 @@ pub(crate) fn drop_recipients(
 /// Returns the status of a group message.
 pub(crate) fn status(ctx: &ApplyContext<'_, '_>, group: &str, seq: u64) -> Result<Status, Error> {
     let receipts: Option<GroupReceipts> =
-        ctx.txn.row(&Key::GroupReceipts(ctx.home(), group, seq))?;
+        ctx.txn.row(&Key::GroupReceipts(ctx.prefix(), group, seq))?;
     Ok(receipts.as_ref().map_or(Status::Accepted, aggregate_status))
 }
 
@@ -216,7 +218,7 @@ fn apply_mark(
     changes: &mut StatusChanges,
 ) -> Result<(), Error> {
     for (seq, mut receipts) in load_rows(ctx, group, seqs, usize::MAX)? {
-        let before = aggregate_status(&receipts);
+        let old_status = aggregate_status(&receipts);
         let mut has_changed = false;
         for member in members {
             has_changed |= mark_member(&mut receipts, *member, mark);
@@ -225,16 +227,16 @@ fn apply_mark(
             continue;
         }
         let status = aggregate_status(&receipts);
-        if status > before {
+        if status > old_status {
             push_seq(changes.entry((receipts.sender, status)).or_default(), seq);
         }
-        let key = Key::GroupReceipts(ctx.home(), group, seq);
+        let key = Key::GroupReceipts(ctx.prefix(), group, seq);
         ctx.txn.put_row(&key, &receipts);
     }
     Ok(())
 }
 
-/// Returns false if the mark changes nothing.
+/// Applies a mark to one member. Returns false if nothing changes.
 fn mark_member(receipts: &mut GroupReceipts, member: u64, mark: Mark) -> bool {
     let change = |members: &mut Bytes, change: fn(&mut Vec<u8>, u64)| {
         let mut set = members.to_vec();
@@ -266,7 +268,7 @@ fn notify_senders(
     changes: StatusChanges,
 ) -> Result<(), Error> {
     for ((sender, status), ranges) in changes {
-        let key = Key::Member(ctx.home(), group, sender);
+        let key = Key::Member(ctx.prefix(), group, sender);
         let Some(sender): Option<MemberRow> = ctx.txn.row(&key)? else {
             continue;
         };
@@ -287,8 +289,8 @@ fn load_rows(
     seqs: Range<u64>,
     max: usize,
 ) -> Result<Vec<(u64, GroupReceipts)>, Error> {
-    let home = ctx.home();
-    let key = |seq| Key::GroupReceipts(home, group, seq);
+    let prefix = ctx.prefix();
+    let key = |seq| Key::GroupReceipts(prefix, group, seq);
     let rows = numbered_rows::rows(&*ctx.txn, seqs, key);
     rows.take(max).collect()
 }

@@ -3,14 +3,14 @@
 //! A group has its own address and a user row, but no devices or entries.
 //!
 //! Added users are invited first, because each user's own shard decides whether they join
-//! ([`memberships`](super::memberships)). New members are announced to the others once all shards
-//! have responded, or after [`ANNOUNCE_DELAY_MS`]. Users who do not join are never announced. The
-//! work therefore grows with the number of members, whoever they are.
+//! ([`memberships`](super::memberships)). New members are announced to the rest of the group once
+//! all shards have responded, or after [`ANNOUNCE_DELAY_MS`]. Users who do not join are never
+//! announced. The cost of a change therefore depends on the number of members, not on who they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
-use roost_base::types::{APP_GROUP_PREFIX, UserId};
+use roost_base::ids::{APP_GROUP_PREFIX, UserId};
 use roost_proto::accounts::Profile;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{
@@ -21,7 +21,7 @@ use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind};
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_receipts;
 use super::group_receipts::MEMBERS_MAX;
-use super::members::{GroupState, is_individual, only_removes, to_group_member};
+use super::group_state::{GroupState, is_individual, only_removes, to_group_member};
 use crate::shard::accounts::erasure;
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected};
@@ -89,7 +89,7 @@ pub(crate) fn change(
             .err()
             .unwrap_or_else(|| {
                 after.row.invite_hash.clone_from(hash);
-                ctx.txn.put_row(&Key::Group(ctx.home(), name), &after.row);
+                ctx.txn.put_row(&Key::Group(ctx.prefix(), name), &after.row);
                 done(false)
             })),
         Action::Join(hash) if hash.is_empty() || *hash != before.row.invite_hash => {
@@ -104,8 +104,8 @@ pub(crate) fn change(
 fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
     let is_app_group = group.starts_with(APP_GROUP_PREFIX);
     let edit = match action {
-        // Otherwise a user could claim the address before the app does, and receive the app's
-        // messages to it.
+        // Otherwise a user could claim the address before the app does, and receive the messages
+        // that the app sends to that address.
         Action::Create(_) if is_app_group => {
             return Some("only service accounts can create groups with this address");
         }
@@ -116,7 +116,8 @@ fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
     if edit.add.len() + edit.remove.len() + edit.roles.len() > NAMES_MAX {
         return Some("a group change can list at most 1,024 users");
     }
-    // The group could be deleted immediately, and a retried command would then recreate it.
+    // Removing members could delete the new group immediately, and a retried command would then
+    // recreate it.
     let may_be_empty = matches!(action, Action::Create(_)) && !edit.remove.is_empty();
     may_be_empty.then_some("cannot remove members from a new group")
 }
@@ -138,10 +139,10 @@ fn apply(
     if !after.apply(by, edit) {
         return Ok(rejected(Code::QueueFull, GROUP_FULL));
     }
-    let profile_key = Key::Profile(ctx.home(), &before.name);
-    let profile = edit.avatar.as_ref().map(|new| Profile {
-        avatar: new.avatar.clone(),
-        avatar_type: new.avatar_type.clone(),
+    let profile_key = Key::Profile(ctx.prefix(), &before.name);
+    let profile = edit.avatar.as_ref().map(|avatar| Profile {
+        avatar: avatar.avatar.clone(),
+        avatar_type: avatar.avatar_type.clone(),
         ..Profile::default()
     });
     // A retried command must not send a second notice.
@@ -170,7 +171,8 @@ fn apply(
     Ok(done(false))
 }
 
-/// Handles a shard's response about some members. Returns false if the group does not exist.
+/// Handles a shard's report of which members have joined and which are absent. Returns false if the
+/// group does not exist.
 pub(crate) fn handle_response(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -269,8 +271,8 @@ fn remove_unlisted(
     Ok(())
 }
 
-/// Announces new members and deletes old receipt rows. Runs as the group's job, which has already
-/// been deleted.
+/// Announces new members and deletes old receipt rows. Runs as the group's maintenance job; the
+/// job's row has already been deleted.
 pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
     let Some(mut user) = ctx.txn.user(name)?.filter(|user| user.is_group) else {
         return Ok(());
@@ -299,7 +301,7 @@ enum Cause {
     /// A removal, which is never blocked. Members on a shard whose outbox is full miss the notice,
     /// but the removed member always gets it.
     Removal,
-    /// A response from some members' shard, which needs no reply.
+    /// A response from a member's shard. It needs no reply.
     Response,
 }
 
@@ -313,7 +315,7 @@ fn store(
     cause: Cause,
 ) -> Result<bool, Error> {
     let removed = before.recipients(|number| !after.members.contains_key(&number));
-    let former = if cause == Cause::Response {
+    let former_members = if cause == Cause::Response {
         &[][..]
     } else {
         &removed
@@ -324,13 +326,13 @@ fn store(
         only_admins_post: after.row.only_admins_post,
         ..notice
     };
-    if !notify_members(ctx, before, after, former, notice, cause)? {
+    if !notify_members(ctx, before, after, former_members, notice, cause)? {
         return Ok(false);
     }
     if !removed.is_empty() && after.user.next_seq > before.user.next_seq {
         after.row.last_removal_seq = before.user.next_seq;
     }
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     if after.members.is_empty() {
         if let Some(job) = after.user.group_job.take() {
             timers::remove(ctx, job);
@@ -339,37 +341,41 @@ fn store(
         return Ok(true);
     }
     for member in removed {
-        let key = Key::Member(home, &after.name, member.number);
+        let key = Key::Member(prefix, &after.name, member.number);
         ctx.txn.delete_row(&key);
     }
     for (number, member) in &after.members {
         if before.members.get(number) != Some(member) {
-            let key = Key::Member(home, &after.name, *number);
+            let key = Key::Member(prefix, &after.name, *number);
             ctx.txn.put_row(&key, member);
         }
     }
     if before.members.is_empty() {
         erasure::clear_tombstone(ctx, &after.name, &after.user)?;
     }
-    ctx.txn.put_row(&Key::Group(home, &after.name), &after.row);
+    ctx.txn
+        .put_row(&Key::Group(prefix, &after.name), &after.row);
     after.put_user(ctx);
     Ok(true)
 }
 
-/// Notifies members of a change and invites new ones. New and `former` members get a notice about
-/// themselves only.
+/// Notifies members of a change and invites new members. New members and `former_members` get a
+/// notice about themselves only.
 fn notify_members(
     ctx: &mut ApplyContext<'_, '_>,
     before: &GroupState,
     after: &mut GroupState,
-    former: &[Recipient],
+    former_members: &[Recipient],
     notice: GroupNotice,
     cause: Cause,
 ) -> Result<bool, Error> {
     let new = after.recipients(|number| !before.members.contains_key(&number));
-    let old = after.recipients(|number| before.members.contains_key(&number));
+    let existing_members = after.recipients(|number| before.members.contains_key(&number));
     let update = after.notice_since(before, notice.clone());
-    if new.is_empty() && former.is_empty() && (old.is_empty() || update.is_none()) {
+    if new.is_empty()
+        && former_members.is_empty()
+        && (existing_members.is_empty() || update.is_none())
+    {
         return Ok(true);
     }
     let envelope = next_notice(ctx, after, notice);
@@ -380,7 +386,7 @@ fn notify_members(
     if cause == Cause::Request {
         let mut blocked = outbox::blocked_recipients(ctx, &new, &envelope)?;
         if let Some(update) = &update {
-            blocked.extend(outbox::blocked_recipients(ctx, &old, update)?);
+            blocked.extend(outbox::blocked_recipients(ctx, &existing_members, update)?);
         }
         if !blocked.is_empty() {
             return Ok(false);
@@ -399,16 +405,22 @@ fn notify_members(
         let bytes = envelope.encoded_len() + names.sum::<usize>();
         ctx.record_fan_out(after.members.len(), bytes);
     }
-    outbox::enqueue_group_message(ctx, former, &envelope, NOTICE_TTL_MS, Membership::Leave)?;
+    outbox::enqueue_group_message(
+        ctx,
+        former_members,
+        &envelope,
+        NOTICE_TTL_MS,
+        Membership::Leave,
+    )?;
     if let Some(update) = &update {
-        let missed = fan_out::send(ctx, &old, update, NOTICE_TTL_MS)?;
-        ctx.effects.dropped_copies += missed.len() as u64;
+        let missed_members = fan_out::send(ctx, &existing_members, update, NOTICE_TTL_MS)?;
+        ctx.effects.dropped_copies += missed_members.len() as u64;
     }
     Ok(true)
 }
 
-/// Notifies all members of who has joined since the last announcement. The caller stores the
-/// group's user row.
+/// Announces the users who have joined since the last announcement to all members. The caller
+/// stores the group's user row.
 fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Result<(), Error> {
     let mut joined: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (number, member) in &mut group.members {
@@ -416,7 +428,7 @@ fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Res
             member.set_join_state(JoinState::Done);
             let by = std::mem::take(&mut member.by);
             joined.entry(by).or_default().push(*number);
-            let key = Key::Member(ctx.home(), &group.name, *number);
+            let key = Key::Member(ctx.prefix(), &group.name, *number);
             ctx.txn.put_row(&key, member);
         }
     }
@@ -434,11 +446,11 @@ fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Res
             by,
             ..GroupNotice::default()
         };
-        // A sole new member already knows that they joined.
+        // If only one member joined, they do not need to be notified of their own join.
         let to = group.recipients(|number| numbers != [number]);
         let envelope = next_notice(ctx, group, notice);
-        let missed = fan_out::send(ctx, &to, &envelope, NOTICE_TTL_MS)?;
-        ctx.effects.dropped_copies += missed.len() as u64;
+        let missed_members = fan_out::send(ctx, &to, &envelope, NOTICE_TTL_MS)?;
+        ctx.effects.dropped_copies += missed_members.len() as u64;
     }
     Ok(())
 }

@@ -1,14 +1,16 @@
 //! The groups that a user belongs to.
 //!
-//! Groups live in other shards and can only invite a user; the user's shard decides. Users outside
-//! the contact list can fill at most half of the user's group quota, and each inviter can take at
-//! most as much as remains free.
+//! Groups live in other shards and can only invite a user; the user's shard decides whether the
+//! user joins. Inviters outside the contact list can together fill at most half of the user's group
+//! quota, and no single inviter can use more of the quota than remains free.
 
 use bytes::Bytes;
-use roost_base::limits::FairShare;
-use roost_base::types::UserHash;
+use roost_base::ids::UserHash;
+use roost_base::rate_limits::FairShare;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{AccountRow, GroupResponse, MembershipRow, Number, Recipient, User};
+use roost_proto::storage::{
+    AccountSettings, GroupResponse, MembershipRow, Number, Recipient, User,
+};
 use roost_proto::v1::{Contact, Cursor, GroupNotice};
 
 use crate::shard::accounts::settings;
@@ -18,7 +20,7 @@ use crate::shard::recovery::seq_gaps;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// Maximum number of groups that a user can belong to. Beyond this limit, the user does not join.
+/// Maximum number of groups that a user can belong to. Further invitations are declined.
 const GROUPS_MAX: u32 = 1000;
 
 /// Maximum number of groups to which strangers can add a user.
@@ -29,7 +31,7 @@ pub(crate) struct Member<'a> {
     pub(crate) user: &'a str,
     pub(crate) number: u64,
     pub(crate) group: &'a str,
-    /// Message ref of the group message that concerns this member.
+    /// Ref of the group message that is being applied to this member.
     pub(crate) message_ref: Cursor,
 }
 
@@ -37,7 +39,7 @@ impl Member<'_> {
     /// Returns the user's membership row, or `None` if the user is not a member or has rejoined
     /// under another number.
     fn row(&self, ctx: &mut ApplyContext<'_, '_>) -> Result<Option<MembershipRow>, Error> {
-        let user: Option<&User> = ctx.txn.hot_ref(&Key::User(ctx.home(), self.user))?;
+        let user: Option<&User> = ctx.txn.hot_ref(&Key::User(ctx.prefix(), self.user))?;
         if user.is_none_or(|user| user.removed) {
             // The account is being erased.
             return Ok(None);
@@ -50,7 +52,7 @@ impl Member<'_> {
     }
 
     fn key(&self, ctx: &ApplyContext<'_, '_>) -> Key<'_> {
-        Key::Membership(ctx.home(), self.user, self.group)
+        Key::Membership(ctx.prefix(), self.user, self.group)
     }
 }
 
@@ -94,8 +96,8 @@ pub(crate) fn refresh(
 
 /// Recreates and returns a membership that was lost in a recovery of this shard.
 ///
-/// Returns `None` if this shard's state includes `joined_at`. In that case the membership has
-/// ended, and the group's shard has lost the removal.
+/// Returns `None` if the join at `joined_at` was not lost. In that case the membership has since
+/// ended, and it is the group's shard that has lost the removal.
 pub(crate) fn rejoin(
     ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
@@ -158,7 +160,7 @@ pub(crate) fn load_all(
     name: &str,
 ) -> Result<Vec<(String, MembershipRow)>, Error> {
     let mut memberships = Vec::new();
-    for row in ctx.txn.scan(keys::memberships_of(ctx.home(), name)) {
+    for row in ctx.txn.scan(keys::memberships_of(ctx.prefix(), name)) {
         let (key, bytes) = row?;
         if let Key::Membership(_, _, group) = Key::decode(Column::State, &key)? {
             memberships.push((group.to_owned(), value::decode("membership", &key, bytes)?));
@@ -185,8 +187,8 @@ fn insert(
     read_seq: u64,
 ) -> Result<Option<MembershipRow>, Error> {
     // A row with another number is left over from a group that the cluster has lost.
-    if let Some(stale) = ctx.txn.row(&member.key(ctx))? {
-        remove(ctx, member, &stale)?;
+    if let Some(stale_row) = ctx.txn.row(&member.key(ctx))? {
+        remove(ctx, member, &stale_row)?;
     }
     let Some(row) = reserve_quota(ctx, member.user, &notice.by)? else {
         return Ok(None);
@@ -206,8 +208,8 @@ fn insert(
     Ok(Some(row))
 }
 
-/// Charges a group that `by` added the user to against the user's quota. Returns `None` if the
-/// quota is exhausted.
+/// Charges the user's group quota for a group that `by` added them to. Returns `None` if the quota
+/// is exhausted.
 fn reserve_quota(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -223,19 +225,22 @@ fn reserve_quota(
         }
         return Ok(row);
     }
-    let contact: Option<Contact> = ctx.txn.row(&Key::Contact(ctx.home(), name, by))?;
+    let contact: Option<Contact> = ctx.txn.row(&Key::Contact(ctx.prefix(), name, by))?;
     let is_by_stranger = !contact.is_some_and(|contact| contact.is_listed);
     let inviter = ctx.user_hash(by);
-    let key = Key::InviterShare(ctx.home(), name, inviter);
+    let key = Key::InviterShare(ctx.prefix(), name, inviter);
     let Number {
         number: inviter_count,
     } = ctx.txn.row(&key)?.unwrap_or_default();
-    let shared = if is_by_stranger {
+    let shared_quota = if is_by_stranger {
         fair_share(STRANGER_GROUPS_MAX, account.groups_of_strangers)
     } else {
         groups
     };
-    if !(groups.has_capacity(1) && shared.has_capacity(1) && shared.allows(inviter_count, 1)) {
+    if !(groups.has_capacity(1)
+        && shared_quota.has_capacity(1)
+        && shared_quota.allows(inviter_count, 1))
+    {
         return Ok(None);
     }
     account.groups += 1;
@@ -263,14 +268,14 @@ fn remove(
     let name = member.user;
     ctx.txn.delete_row(&member.key(ctx));
     let account = settings::load(ctx, name)?;
-    let account = AccountRow {
+    let account = AccountSettings {
         groups: account.groups - 1,
         groups_of_strangers: account.groups_of_strangers - u32::from(row.is_by_stranger),
         ..account
     };
     settings::put(ctx, name, &account);
-    if let Ok(inviter) = <[u8; 16]>::try_from(&row.by[..]) {
-        let key = Key::InviterShare(ctx.home(), name, UserHash(inviter));
+    if let Ok(inviter_hash) = <[u8; 16]>::try_from(&row.by[..]) {
+        let key = Key::InviterShare(ctx.prefix(), name, UserHash(inviter_hash));
         let Number {
             number: inviter_count,
         } = ctx.txn.row(&key)?.unwrap_or_default();

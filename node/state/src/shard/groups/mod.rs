@@ -2,6 +2,6 @@
 
 pub(crate) mod fan_out;
 pub mod group_receipts;
+pub(crate) mod group_state;
 pub(crate) mod management;
-pub(crate) mod members;
 pub(crate) mod memberships;

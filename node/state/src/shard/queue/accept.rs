@@ -4,13 +4,13 @@
 //! response. Messages are accepted in order: only the producer's next position is accepted. A final
 //! response (accepted or rejected) consumes the position and is stored under the id. A retryable
 //! rejection leaves the sender's state unchanged, apart from pruning stale dedup entries and
-//! producers. Dedup entries expire a day at a time, once their send time is too old to be accepted
-//! again. They are evicted earlier if the device has sent too many messages since
+//! producers. Dedup entries expire in one-day batches, once their send time is too old for a
+//! message to be accepted. They are evicted earlier if the device exceeds its quota
 //! ([`dedup_quota`]).
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_base::types::{UserId, validate_message_id};
+use roost_base::ids::{UserId, validate_message_id};
 use roost_proto::storage::{
     DedupEntry as StoredResponse, DedupUsage, GroupRow, Outcome, Send, SendItem, SendOutcome,
     Sender, User, outcome,
@@ -20,7 +20,7 @@ use roost_proto::v1::{Code, Cursor, Envelope, Error as Rejection, SendResponse, 
 use super::dedup::PairId;
 use super::eviction::Capacity;
 use super::{
-    dedup, dedup_quota, delivery_receipts, entries, eviction, producers, read_marks, redaction,
+    dedup, dedup_quota, delivery_tracking, entries, eviction, producers, read_marks, redaction,
 };
 use crate::shard::accounts::{lookup_budget, media, settings};
 use crate::shard::engine::apply_context::{ApplyContext, CLOCK_AHEAD_MAX_MS, DAY_MS};
@@ -58,11 +58,11 @@ pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcom
             responses.push(pair.handle_item(ctx, item)?);
         }
         if pair.recipient.as_ref().is_some_and(|user| user.is_group) {
-            let group: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.home(), &send.to))?;
+            let group: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.prefix(), &send.to))?;
             let last_removal_seq = group.map_or(0, |group| group.last_removal_seq);
-            let is_accepted = |it: &&mut SendResponse| {
+            let is_accepted = |candidate: &&mut SendResponse| {
                 matches!(
-                    it.status(),
+                    candidate.status(),
                     Status::Accepted | Status::Delivered | Status::Read
                 )
             };
@@ -91,21 +91,21 @@ struct PairRows<'a> {
     /// Loaded on the first message to a group.
     group_sender: Option<fan_out::GroupSender>,
     /// Whether the sender's other devices get a copy of each accepted message.
-    copies: bool,
-    changed: bool,
+    sends_copies: bool,
+    is_dirty: bool,
 }
 
 impl<'a> PairRows<'a> {
     fn load(ctx: &mut ApplyContext<'_, '_>, send: &'a Send) -> Result<Self, Error> {
-        let home = ctx.home();
+        let prefix = ctx.prefix();
         let id = PairId::new(ctx.secret, &send.to, &send.from, send.device);
-        let (user_slot, recipient) = ctx.txn.take_hot(&Key::User(home, &send.to))?;
-        let (sender_slot, sender) = ctx.txn.take_hot(&id.key(home))?;
-        let (usage_slot, usage) = ctx.txn.take_hot(&id.usage_key(home))?;
+        let (user_slot, recipient) = ctx.txn.take_hot(&Key::User(prefix, &send.to))?;
+        let (sender_slot, sender) = ctx.txn.take_hot(&id.key(prefix))?;
+        let (usage_slot, usage) = ctx.txn.take_hot(&id.usage_key(prefix))?;
         let (mut sender, mut usage) = (sender.unwrap_or_default(), usage.unwrap_or_default());
-        let mut changed = dedup_quota::prune(ctx, &mut usage);
-        changed |= dedup::prune_before(&mut sender, dedup_quota::first_retained(ctx, &usage));
-        changed |= producers::prune(ctx, &mut sender.producers);
+        let mut is_dirty = dedup_quota::prune(ctx, &mut usage);
+        is_dirty |= dedup::prune_before(&mut sender, dedup_quota::first_retained(ctx, &usage));
+        is_dirty |= producers::prune(ctx, &mut sender.producers);
         Ok(Self {
             id,
             from: &send.from,
@@ -115,16 +115,16 @@ impl<'a> PairRows<'a> {
             usage,
             slots: (user_slot, sender_slot, usage_slot),
             group_sender: None,
-            // A message to oneself reaches all devices anyway.
-            copies: send.copies && send.from != send.to,
-            changed,
+            // A message that a user sends to themselves already reaches all of their devices.
+            sends_copies: send.copies && send.from != send.to,
+            is_dirty,
         })
     }
 
-    /// Puts the rows back. If every message got a retryable rejection, the only changes are the
-    /// removal of expired or evicted data.
+    /// Returns the rows to the row cache. If every message got a retryable rejection, the only
+    /// change is the removal of expired or evicted data.
     fn store(self, ctx: &mut ApplyContext<'_, '_>) {
-        if self.changed {
+        if self.is_dirty {
             let queue = self.recipient.as_ref();
             ctx.effects.senders.push(SenderUsage {
                 dedup_entries: dedup_quota::id_count(&self.usage),
@@ -134,10 +134,10 @@ impl<'a> PairRows<'a> {
             });
         }
         let (user_slot, sender_slot, usage_slot) = self.slots;
-        ctx.txn.put_back(sender_slot, self.sender, self.changed);
-        ctx.txn.put_back(usage_slot, self.usage, self.changed);
+        ctx.txn.put_back(sender_slot, self.sender, self.is_dirty);
+        ctx.txn.put_back(usage_slot, self.usage, self.is_dirty);
         if let Some(user) = self.recipient {
-            ctx.txn.put_back(user_slot, user, self.changed);
+            ctx.txn.put_back(user_slot, user, self.is_dirty);
         }
     }
 
@@ -159,23 +159,23 @@ impl<'a> PairRows<'a> {
             );
             return Ok(reject(item, self.to, invalid));
         }
-        let existing = self.find_duplicate(ctx, &item.id)?;
-        let old_segment = existing.as_ref().map(|(segment, _)| *segment);
-        if let Some((_, row)) = existing {
-            let expected = producers::expected_position(&self.sender.producers, item);
-            let is_next = item.position == expected.unwrap_or(1);
+        let duplicate = self.find_duplicate(ctx, &item.id)?;
+        let old_segment = duplicate.as_ref().map(|(segment, _)| *segment);
+        if let Some((_, row)) = duplicate {
+            let expected_position = producers::expected_position(&self.sender.producers, item);
+            let is_next = item.position == expected_position.unwrap_or(1);
             if !is_next || !self.recipient_exists_now(&row) {
                 // The client resent this id under a new producer, or deliberately reused an old id.
                 // Consume the position so that the producer's next message can follow.
                 if is_next {
                     producers::advance(ctx, &mut self.sender.producers, item);
-                    self.changed = true;
+                    self.is_dirty = true;
                 }
                 return self.stored_response(ctx, item, row);
             }
         }
-        let ready = self.check_order(ctx, item);
-        if let Err(error) = ready.and_then(|()| self.ensure_dedup_capacity(ctx)) {
+        let order_check = self.check_order(ctx, item);
+        if let Err(error) = order_check.and_then(|()| self.ensure_dedup_capacity(ctx)) {
             return Ok(reject(item, self.to, error));
         }
         match self.accept(ctx, item)? {
@@ -191,12 +191,12 @@ impl<'a> PairRows<'a> {
         item: &SendItem,
         message_ref: Cursor,
     ) -> Result<SendResponse, Error> {
-        let existing = match validate_message_id(&item.id) {
+        let duplicate = match validate_message_id(&item.id) {
             Ok(()) => self.find_duplicate(ctx, &item.id)?,
             Err(_) => None,
         };
         let is_lost = |user: &User| seq_gaps::is_lost(user, message_ref);
-        match existing {
+        match duplicate {
             Some((_, row)) => self.stored_response(ctx, item, row),
             None if self.recipient.as_ref().is_some_and(is_lost) => {
                 let row = StoredResponse {
@@ -252,7 +252,7 @@ impl<'a> PairRows<'a> {
         if oldest(&self.usage) != before {
             let first = dedup_quota::first_retained(ctx, &self.usage);
             dedup::prune_before(&mut self.sender, first);
-            self.changed = true;
+            self.is_dirty = true;
         }
         has_capacity.then_some(()).ok_or_else(|| {
             retry_later(
@@ -314,14 +314,15 @@ impl<'a> PairRows<'a> {
         };
         // Files are stored on their owner's shard, which must learn where a file was sent and when
         // its message is deleted.
-        let copies = self.copies || self.from != self.to && media::may_affect_file(&envelope);
-        if copies && !outbox::has_capacity_for_copy(ctx, &envelope)? {
+        let needs_copy =
+            self.sends_copies || self.from != self.to && media::may_affect_file(&envelope);
+        if needs_copy && !outbox::has_capacity_for_copy(ctx, &envelope)? {
             return Ok(Err(retry_later(
                 Code::Overloaded,
                 "too many message copies are pending for the sender's shard",
             )));
         }
-        let copy = copies.then(|| Envelope {
+        let copy = needs_copy.then(|| Envelope {
             to: self.to.to_owned(),
             message_ref: Some(message_ref),
             ..envelope.clone()
@@ -354,10 +355,10 @@ impl<'a> PairRows<'a> {
             return fan_out::post(ctx, self.to, user, group_sender, envelope, ttl_ms);
         }
         let bytes = entries::entry_bytes(&envelope);
-        let before = user.entries;
+        let entries_before = user.entries;
         let capacity = eviction::ensure_capacity(ctx, self.to, user, self.id.sender, bytes)?;
         // Entries may have been evicted even if the message is rejected.
-        self.changed |= user.entries != before;
+        self.is_dirty |= user.entries != entries_before;
         let counted = match capacity {
             Capacity::Available { counted } => counted,
             Capacity::RetryLater => {
@@ -399,7 +400,7 @@ impl<'a> PairRows<'a> {
         let (id, stored_row) = ((segment, &item.id[..]), row.clone());
         dedup::insert(ctx, self.id, &mut self.sender, id, stored_row, old_segment);
         producers::advance(ctx, &mut self.sender.producers, item);
-        self.changed = true;
+        self.is_dirty = true;
         let status = match row.message_ref {
             // A new entry is neither delivered nor read.
             Some(_) => Status::Accepted,
@@ -428,7 +429,7 @@ impl<'a> PairRows<'a> {
         message_ref: Cursor,
         expired: bool,
     ) -> Result<Status, Error> {
-        // A watermark may be past an expired entry, but does not apply to it.
+        // A watermark may have passed an expired entry, but it does not apply to that entry.
         if expired {
             return Ok(Status::Expired);
         }
@@ -448,7 +449,7 @@ impl<'a> PairRows<'a> {
         Ok(
             if read_seq.is_some_and(|read_seq| message_ref.seq <= read_seq) {
                 Status::Read
-            } else if delivery_receipts::is_delivered(user, message_ref.seq) {
+            } else if delivery_tracking::is_delivered(user, message_ref.seq) {
                 Status::Delivered
             } else {
                 Status::Accepted
@@ -460,14 +461,14 @@ impl<'a> PairRows<'a> {
 /// Returns the oldest send time that is still accepted: within the window, and no older than the
 /// retained dedup entries.
 fn oldest_accepted_ms(ctx: &ApplyContext<'_, '_>) -> u64 {
-    let window = ctx.client_now().saturating_sub(ctx.limits.dedup_window_ms);
-    let retained = match ctx.applied.first_id_day {
+    let window_start_ms = ctx.client_now().saturating_sub(ctx.limits.dedup_window_ms);
+    let retention_start_ms = match ctx.applied.first_id_day {
         0 => 0,
         // A sender's clock may be this far ahead, so a message may be timestamped after it was
         // accepted.
         day => u64::from(day) * DAY_MS + CLOCK_AHEAD_MAX_MS,
     };
-    window.max(retained)
+    window_start_ms.max(retention_start_ms)
 }
 
 fn is_valid(item: &SendItem) -> bool {

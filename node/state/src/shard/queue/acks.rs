@@ -1,8 +1,8 @@
 //! Acks on a user's queue, and deletion of the entries that no device needs.
 //!
 //! An entry is needed until every device has acked it. `User.done_seq` then moves past it
-//! immediately, and reads no longer return it. Rows are deleted in bounded steps: the first within
-//! the same command, the rest by `Trim` commands. A `Trim` row exists until all of them are
+//! immediately, and reads no longer return it. Rows are deleted in bounded batches: the first batch
+//! by the ack itself, the rest by `Trim` commands. A `Trim` row exists until the last batch is
 //! deleted.
 
 use roost_base::failpoints;
@@ -10,7 +10,7 @@ use roost_base::failpoints::Failpoint;
 use roost_proto::storage::{Ack, AckOutcome, Outcome, User, outcome};
 use roost_proto::v1::{Code, Cursor};
 
-use super::{cleanup_schedule, delivery_receipts, entries};
+use super::{cleanup_schedule, delivery_tracking, entries};
 use crate::shard::accounts::push_pending;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
@@ -30,21 +30,22 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
     let Some((mut user, index)) = ctx.device(&ack.user, ack.device)? else {
         return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
-    let requested = ack.cursor.unwrap_or_default();
-    let is_past_end = requested.seq >= user.next_seq && !failpoints::on(Failpoint::CursorUnchecked);
-    if requested.incarnation != user.incarnation || is_past_end {
+    let requested_cursor = ack.cursor.unwrap_or_default();
+    let is_past_end =
+        requested_cursor.seq >= user.next_seq && !failpoints::on(Failpoint::CursorUnchecked);
+    if requested_cursor.incarnation != user.incarnation || is_past_end {
         return Ok(rejected(
             Code::BadCursor,
             "the cursor does not belong to this queue",
         ));
     }
-    // Entries at or below `done_seq` are gone (expired, for example), so every cursor is
-    // effectively at least there.
+    // Entries at or below `done_seq` no longer exist (they may have expired), so every cursor is
+    // effectively at least `done_seq`.
     let start = user.devices[index].cursor_seq.max(user.done_seq);
     let max_rank = seq_gaps::rank(&user, start).saturating_add(ACK_STEP_ENTRIES_MAX);
     // A cursor from a different history acks nothing.
-    let is_foreign = seq_gaps::is_foreign(&user.lost, user.next_seq - 1, requested.seq);
-    let requested_seq = if is_foreign { 0 } else { requested.seq };
+    let is_foreign = seq_gaps::is_foreign(&user.lost, user.next_seq - 1, requested_cursor.seq);
+    let requested_seq = if is_foreign { 0 } else { requested_cursor.seq };
     let seq = requested_seq.min(seq_gaps::seq_at_rank(&user, max_rank));
     if seq > user.devices[index].cursor_seq {
         user.devices[index].cursor_seq = seq;
@@ -54,8 +55,8 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
         }
         push_pending::reset(ctx, &mut user.devices[index]);
         // Copies of the slowest device's messages were deleted when the other devices acked them.
-        let slowest = user.devices.iter().map(|device| device.cursor_seq).min();
-        if slowest != Some(user.devices[index].cursor_seq) {
+        let slowest_seq = user.devices.iter().map(|device| device.cursor_seq).min();
+        if slowest_seq != Some(user.devices[index].cursor_seq) {
             remove_copies(ctx, &ack.user, &mut user, start + 1)?;
         }
         schedule_trim_if_needed(ctx, &ack.user, &mut user);
@@ -64,11 +65,11 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
         incarnation: user.incarnation,
         seq: user.devices[index].cursor_seq.max(user.done_seq),
     };
-    let more = cursor.seq < requested_seq;
+    let has_more = cursor.seq < requested_seq;
     ctx.txn.put_user(&ack.user, user);
     Ok(Outcome::from(outcome::Outcome::Ack(AckOutcome {
         cursor: Some(cursor),
-        more,
+        more: has_more,
     })))
 }
 
@@ -84,21 +85,21 @@ pub(crate) fn settle(
     Ok(())
 }
 
-/// Deletes a bounded number of entries, starting at `first`, that only one device has not acked
-/// because it sent those messages itself. Such a device may ack them much later, or never. The
-/// caller stores `user`.
+/// Deletes a bounded number of sent copies, starting at `first`, that every device except their
+/// sender has acked. The sending device may ack them much later, or never. The caller stores
+/// `user`.
 pub(crate) fn remove_copies(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     first: u64,
 ) -> Result<(), Error> {
-    let Some(slowest) = user.devices.iter().min_by_key(|device| device.cursor_seq) else {
+    let Some(slowest_device) = user.devices.iter().min_by_key(|device| device.cursor_seq) else {
         return Ok(());
     };
-    let (sender, others) = (slowest.device, user.devices.iter());
-    let others = others.filter(|device| device.device != sender);
-    let last = others.map(|device| device.cursor_seq).min();
+    let (sender, other_devices) = (slowest_device.device, user.devices.iter());
+    let other_devices = other_devices.filter(|device| device.device != sender);
+    let last = other_devices.map(|device| device.cursor_seq).min();
     let (first, last) = (
         first.max(user.done_seq + 1),
         last.unwrap_or(user.next_seq - 1),
@@ -124,7 +125,7 @@ pub(crate) fn trim_entries(
     }
     let (first, last) = (user.trimmed_seq + 1, user.done_seq);
     let removed = entries::headers(ctx, name, first, last, TRIM_STEP_ENTRIES_MAX)?;
-    if !delivery_receipts::report_removed(ctx, name, user, &removed)? {
+    if !delivery_tracking::report_removed(ctx, name, user, &removed)? {
         return Ok(false);
     }
     entries::remove(ctx, name, user, &removed)?;
@@ -142,7 +143,7 @@ pub(crate) fn is_settled(user: &User) -> bool {
 
 /// Like [`settle`], but does not write a `Trim` row. Returns false and writes nothing if the
 /// receipts do not fit in the outbox. Entries are deleted before the senders are notified, so that
-/// each is read only once.
+/// each entry is read only once.
 fn try_settle(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> Result<bool, Error> {
     // Without devices, `done_seq` does not advance: entries are retained until a device is added or
     // they expire.
@@ -155,11 +156,11 @@ fn try_settle(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> Re
     if let Some(slowest) = done_seq {
         user.done_seq = user.done_seq.max(slowest);
     }
-    let before = user.trimmed_seq;
+    let old_trimmed_seq = user.trimmed_seq;
     if !trim_entries(ctx, name, user)? {
         return Ok(false);
     }
-    Ok(delivery_receipts::report_delivered(ctx, name, user)? || user.trimmed_seq > before)
+    Ok(delivery_tracking::report_delivered(ctx, name, user)? || user.trimmed_seq > old_trimmed_seq)
 }
 
 /// Writes a `Trim` row if work remains. The caller stores `user`.

@@ -30,39 +30,40 @@ pub(crate) fn schedule_expiry(
     }
 }
 
-/// Deletes the user's `Expiry` row and resets the pass over the queue. The caller stores `user`.
+/// Deletes the user's `Expiry` row and resets the progress of the expiry scan. The caller stores
+/// `user`.
 pub(crate) fn clear_expiry(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
     set_expiry(ctx, name, user, 0);
     user.expiry_seq = 0;
     user.expiry_next_ms = 0;
 }
 
-/// Replaces the user's `Expiry` row; 0 deletes it. The caller stores `user`.
+/// Replaces the user's `Expiry` row, or deletes it if `due_ms` is 0. The caller stores `user`.
 pub(crate) fn set_expiry(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User, due_ms: u64) {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     if user.expiry_due_ms != 0 {
-        let old = Key::Expiry(home, user.expiry_due_ms, name);
-        ctx.txn.delete_row(&old);
+        let old_key = Key::Expiry(prefix, user.expiry_due_ms, name);
+        ctx.txn.delete_row(&old_key);
     }
     if due_ms != 0 {
-        ctx.txn.put_empty(&Key::Expiry(home, due_ms, name));
+        ctx.txn.put_empty(&Key::Expiry(prefix, due_ms, name));
     }
     user.expiry_due_ms = due_ms;
 }
 
 /// Writes the user's `Trim` row. The caller stores `user`.
 pub(crate) fn schedule_trim(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     if !user.trimming {
         user.trimming = true;
-        ctx.txn.put_empty(&Key::Trim(home, name));
+        ctx.txn.put_empty(&Key::Trim(prefix, name));
     }
     ctx.request_trim(name);
 }
 
 /// Deletes the user's `Trim` row. The caller stores `user`.
 pub(crate) fn clear_trim(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     user.trimming = false;
-    ctx.txn.delete_row(&Key::Trim(home, name));
+    ctx.txn.delete_row(&Key::Trim(prefix, name));
 }

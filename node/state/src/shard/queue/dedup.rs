@@ -12,7 +12,7 @@
 //! a 49-byte key, plus 4 bytes for each segment that has id rows.
 
 use roost_base::auth::ClusterSecret;
-use roost_base::types::{DeviceId, UserHash};
+use roost_base::ids::{DeviceId, UserHash};
 use roost_proto::storage::{DedupEntry as StoredResponse, DedupUsage, InlineDedupEntry, Sender};
 use roost_proto::v1::{Code, Cursor};
 
@@ -21,13 +21,13 @@ use super::entries::EntryHeader;
 use crate::shard::engine::apply_context::{ApplyContext, day};
 use crate::shard::engine::txn::Txn;
 use crate::storage::Error;
-use crate::storage::keys::{DedupKey, Home, Key};
+use crate::storage::keys::{DedupKey, Key, StatePrefix};
 
 /// Maximum number of ids stored inline in the pair's row. Kept small because the row is rewritten
 /// for every message.
 const INLINE_IDS_MAX: usize = 2;
 
-/// A sender device and a recipient.
+/// Identifies a (sender device, recipient) pair.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PairId {
     pub(crate) recipient: UserHash,
@@ -45,19 +45,19 @@ impl PairId {
     }
 
     /// Returns the key of the pair's row.
-    pub(crate) fn key(self, home: Home) -> Key<'static> {
-        Key::Sender(home, self.recipient, self.sender, self.device)
+    pub(crate) fn key(self, prefix: StatePrefix) -> Key<'static> {
+        Key::Sender(prefix, self.recipient, self.sender, self.device)
     }
 
     /// Returns the key of the sender device's dedup usage row.
-    pub(crate) fn usage_key(self, home: Home) -> Key<'static> {
-        Key::DedupUsage(home, self.sender, self.device)
+    pub(crate) fn usage_key(self, prefix: StatePrefix) -> Key<'static> {
+        Key::DedupUsage(prefix, self.sender, self.device)
     }
 
     /// Returns the key of an id's own row.
-    pub(crate) fn id_key(self, home: Home, segment: u64, id: &str) -> Key<'_> {
+    pub(crate) fn id_key(self, prefix: StatePrefix, segment: u64, id: &str) -> Key<'_> {
         let (day, segment) = dedup_quota::split(segment);
-        let sent = DedupKey {
+        let dedup_key = DedupKey {
             day,
             sender: self.sender,
             device: self.device,
@@ -65,7 +65,7 @@ impl PairId {
             recipient: self.recipient,
             id,
         };
-        Key::DedupEntry(home, sent)
+        Key::DedupEntry(prefix, dedup_key)
     }
 }
 
@@ -86,9 +86,9 @@ pub(crate) fn find(
     }
     let is_likely = |segment: &&u64| dedup_quota::split(**segment).0 == likely_day;
     let newest_first = || row.segments.iter().rev();
-    let others = newest_first().filter(|segment| !is_likely(segment));
-    for &segment in newest_first().filter(is_likely).chain(others) {
-        if let Some(response) = txn.row(&pair.id_key(txn.home(), segment, id))? {
+    let other_segments = newest_first().filter(|segment| !is_likely(segment));
+    for &segment in newest_first().filter(is_likely).chain(other_segments) {
+        if let Some(response) = txn.row(&pair.id_key(txn.prefix(), segment, id))? {
             return Ok(Some((segment, response)));
         }
     }
@@ -105,15 +105,15 @@ pub(crate) fn insert(
     response: StoredResponse,
     old_segment: Option<u64>,
 ) {
-    let home = ctx.home();
-    let existing = row.inline_ids.iter_mut().find(|inline| inline.id == id);
-    if let Some(inline) = existing {
+    let prefix = ctx.prefix();
+    let inline_entry = row.inline_ids.iter_mut().find(|inline| inline.id == id);
+    if let Some(inline) = inline_entry {
         inline.segment = segment;
         inline.entry = Some(response);
         return;
     }
     if let Some(old) = old_segment.filter(|old| *old != segment) {
-        ctx.txn.delete_row(&pair.id_key(home, old, id));
+        ctx.txn.delete_row(&pair.id_key(prefix, old, id));
     }
     if row.segments.is_empty() && row.inline_ids.len() < INLINE_IDS_MAX {
         row.inline_ids.push(InlineDedupEntry {
@@ -123,14 +123,16 @@ pub(crate) fn insert(
         });
         return;
     }
-    ctx.txn.put_row(&pair.id_key(home, segment, id), &response);
+    ctx.txn
+        .put_row(&pair.id_key(prefix, segment, id), &response);
     if row.segments.last() != Some(&segment) {
         row.segments.push(segment);
     }
 }
 
-/// Stores *expired* as the response for an entry's id, for a full window from now. A sender that
-/// was offline, and whose receipt was dropped for lack of space, can then still query the status.
+/// Stores *expired* as the response for an entry's id and restarts the id's dedup window. A sender
+/// that was offline, and whose receipt was dropped for lack of space, can then still query the
+/// status.
 pub(crate) fn mark_expired(
     ctx: &mut ApplyContext<'_, '_>,
     recipient: &str,
@@ -142,7 +144,7 @@ pub(crate) fn mark_expired(
         incarnation,
         seq: entry.seq,
     });
-    let (key, usage_key) = (pair.key(ctx.home()), pair.usage_key(ctx.home()));
+    let (key, usage_key) = (pair.key(ctx.prefix()), pair.usage_key(ctx.prefix()));
     let mut usage: DedupUsage = ctx.txn.hot(&usage_key)?.unwrap_or_default();
     dedup_quota::prune(ctx, &mut usage);
     let mut row: Sender = ctx.txn.hot(&key)?.unwrap_or_default();
@@ -175,7 +177,8 @@ pub(crate) fn mark_expired(
 /// none.
 pub(crate) fn prune_before(row: &mut Sender, segment: u64) -> bool {
     let before = (row.segments.len(), row.inline_ids.len());
-    row.segments.retain(|existing| *existing >= segment);
+    row.segments
+        .retain(|stored_segment| *stored_segment >= segment);
     row.inline_ids.retain(|inline| inline.segment >= segment);
     before != (row.segments.len(), row.inline_ids.len())
 }

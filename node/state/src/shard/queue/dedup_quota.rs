@@ -2,18 +2,18 @@
 //! together.
 //!
 //! A segment holds ids from a single day, and at most an eighth of `limits.sender_ids_max`. When a
-//! device reaches `limits.sender_ids_max`, its oldest segment is evicted. From then on, its
-//! messages with a send time up to the newest in that segment are rejected with `ID_TOO_OLD`, as if
-//! they were outside the window. A high-volume device is therefore never blocked, and no message is
-//! accepted twice.
+//! device reaches `limits.sender_ids_max`, its oldest segment is evicted. From then on, any message
+//! from the device that was sent no later than the newest message in that segment is rejected with
+//! `ID_TOO_OLD`, as if it were outside the window. A high-volume device is therefore never blocked,
+//! and no message is accepted twice.
 
-use roost_base::types::{DeviceId, UserHash};
+use roost_base::ids::{DeviceId, UserHash};
 use roost_proto::storage::{DedupSegment, DedupUsage};
 
 use crate::shard::engine::apply_context::{ApplyContext, CLOCK_AHEAD_MAX_MS, DAY_MS};
 use crate::storage::keys;
 
-/// Number of segments that a device's quota fills if all ids are from the same day.
+/// Number of segments into which a device's quota is divided if all ids are from the same day.
 const SEGMENTS_PER_QUOTA: u64 = 8;
 
 /// Number of segment numbers per day.
@@ -52,7 +52,7 @@ pub(crate) fn evict_oldest(
             return false;
         };
         let (day, segment) = split(oldest.segment);
-        let rows = keys::dedup_entries_of_segment(ctx.home(), day, sender, device, segment);
+        let rows = keys::dedup_entries_of_segment(ctx.prefix(), day, sender, device, segment);
         ctx.txn.delete_range(rows);
         usage.segments.remove(0);
         if usage.segments.is_empty() {
@@ -79,13 +79,13 @@ pub(crate) fn record_id(
     if let Some(previous) = usage
         .segments
         .iter_mut()
-        .find(|it| Some(it.segment) == old_segment)
+        .find(|candidate| Some(candidate.segment) == old_segment)
     {
         previous.ids = previous.ids.saturating_sub(1);
     }
     let today = first_segment(ctx.today());
     let segment_capacity = (ctx.limits.sender_ids_max / SEGMENTS_PER_QUOTA).max(1);
-    let next = match usage.segments.last_mut() {
+    let new_segment = match usage.segments.last_mut() {
         Some(last) if last.segment < today => {
             last.newest_ms = 0;
             Some(today)
@@ -93,10 +93,12 @@ pub(crate) fn record_id(
         Some(last) => (last.ids >= segment_capacity).then_some(last.segment + 1),
         None => Some(today),
     };
-    usage.segments.extend(next.map(|segment| DedupSegment {
-        segment,
-        ..DedupSegment::default()
-    }));
+    usage
+        .segments
+        .extend(new_segment.map(|segment| DedupSegment {
+            segment,
+            ..DedupSegment::default()
+        }));
     let newest = usage
         .segments
         .last_mut()
@@ -108,8 +110,11 @@ pub(crate) fn record_id(
 
 /// Returns the oldest retained segment.
 pub(crate) fn first_retained(ctx: &ApplyContext<'_, '_>, usage: &DedupUsage) -> u64 {
-    let by_age = first_segment(ctx.applied.first_id_day);
-    usage.segments.first().map_or(by_age, |first| first.segment)
+    let first_unexpired = first_segment(ctx.applied.first_id_day);
+    usage
+        .segments
+        .first()
+        .map_or(first_unexpired, |first| first.segment)
 }
 
 /// Removes expired segments. Returns false if there was nothing to remove.
@@ -126,8 +131,8 @@ pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, usage: &mut DedupUsage) -> bool 
     before != (usage.segments.len(), usage.evicted_ms)
 }
 
-/// Returns the latest send time in a segment. For a segment of an earlier day, this is an upper
-/// limit derived from the day.
+/// Returns the latest send time in a segment. For a segment from an earlier day, this is an upper
+/// bound derived from the day.
 fn newest_ms(segment: &DedupSegment) -> u64 {
     let (day, _) = split(segment.segment);
     match segment.newest_ms {

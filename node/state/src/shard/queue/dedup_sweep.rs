@@ -2,13 +2,13 @@
 //! that have been inactive for that long.
 
 use bytes::Bytes;
-use roost_base::types::{DeviceId, UserHash};
+use roost_base::ids::{DeviceId, UserHash};
 use roost_proto::storage::{DedupUsage, Outcome, Sender, SweepPosition};
 
 use super::{dedup, dedup_quota, producers};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::done;
-use crate::storage::keys::{self, Home, Key};
+use crate::storage::keys::{self, Key, StatePrefix};
 use crate::storage::{Column, Error, value};
 
 /// Maximum number of sender rows that one sweep command scans.
@@ -16,10 +16,10 @@ const STEP_ROWS_MAX: usize = 4096;
 
 /// Continues the sweep, which scans the `Sender` rows and then the `DedupUsage` rows.
 pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     if ctx.applied.swept_day < ctx.applied.first_id_day {
-        let before = keys::dedup_entries_before(home, ctx.applied.first_id_day);
-        ctx.txn.delete_range(before);
+        let expired_range = keys::dedup_entries_before(prefix, ctx.applied.first_id_day);
+        ctx.txn.delete_range(expired_range);
         ctx.applied.swept_day = ctx.applied.first_id_day;
     }
     ctx.txn.flush();
@@ -34,21 +34,21 @@ pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
     Ok(done(ctx.applied.sweep.is_some()))
 }
 
-/// Deletes empty rows of one type in a bounded step after `from`. Returns the position for the next
-/// step, or `None` when done.
+/// Scans a bounded batch of rows of one type after `from` and deletes the empty ones. Returns the
+/// position for the next batch, or `None` when done.
 fn delete_empty(
     ctx: &mut ApplyContext<'_, '_>,
     from: &SweepPosition,
 ) -> Result<Option<SweepPosition>, Error> {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     let mut range = if from.uses {
-        keys::dedup_usages(home)
+        keys::dedup_usages(prefix)
     } else {
-        keys::senders(home)
+        keys::senders(prefix)
     };
-    if let Some(last) = key_at(home, from) {
-        // No key is a prefix of another of the same type, so this is the smallest key after the
-        // last one.
+    if let Some(last) = key_at(prefix, from) {
+        // No key is a prefix of another key of the same type, so this is the smallest key after
+        // `last`.
         range.start = [&last.bytes()[..], &[0]].concat().into();
     }
     let rows = ctx.txn.scan(range).take(STEP_ROWS_MAX);
@@ -85,13 +85,13 @@ fn delete_empty(
 }
 
 /// Returns the key of the last row that the sweep scanned, or `None` at the start of a row type.
-fn key_at(home: Home, position: &SweepPosition) -> Option<Key<'static>> {
+fn key_at(prefix: StatePrefix, position: &SweepPosition) -> Option<Key<'static>> {
     let hash = |bytes: &[u8]| bytes.try_into().ok().map(UserHash);
     let (sender, device) = (hash(&position.sender)?, DeviceId(position.device));
     Some(if position.uses {
-        Key::DedupUsage(home, sender, device)
+        Key::DedupUsage(prefix, sender, device)
     } else {
-        Key::Sender(home, hash(&position.recipient)?, sender, device)
+        Key::Sender(prefix, hash(&position.recipient)?, sender, device)
     })
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use roost_base::types::UserHash;
+use roost_base::ids::UserHash;
 use roost_proto::storage::{Entry, QueueShare, User};
 use roost_proto::v1::{Cursor, Envelope};
 
@@ -46,8 +46,9 @@ pub(crate) struct GroupRef {
     pub(crate) member: u64,
 }
 
-/// Returns the size that an entry is charged in its queue. Only fields that no version will change
-/// are counted, so that the same amount is added and later subtracted.
+/// Returns the number of bytes that an entry counts against its queue's limit. It depends only on
+/// fields that no future version will change, so that the amount added is the amount later
+/// subtracted.
 pub(crate) fn entry_bytes(envelope: &Envelope) -> u64 {
     (envelope.body.len() + envelope.id.len() + envelope.from.len()) as u64
 }
@@ -79,7 +80,7 @@ pub(crate) fn append(
         let mut share = load_share(ctx, name, holder)?;
         share.entries += 1;
         share.bytes += bytes;
-        let key = Key::QueueShare(ctx.home(), name, holder);
+        let key = Key::QueueShare(ctx.prefix(), name, holder);
         ctx.txn.put_hot(&key, share);
     }
     let accepted_ms = ctx.now();
@@ -97,10 +98,10 @@ pub(crate) fn append(
         envelope: Some(envelope),
         accepted_ms,
         expires_ms,
-        holder: holder.map_or_else(Bytes::new, |it| Bytes::copy_from_slice(&it.0)),
+        holder: holder.map_or_else(Bytes::new, |hash| Bytes::copy_from_slice(&hash.0)),
     };
-    let home = ctx.home();
-    ctx.txn.put_new_row(&Key::Entry(home, name, seq), &entry);
+    let prefix = ctx.prefix();
+    ctx.txn.put_new_row(&Key::Entry(prefix, name, seq), &entry);
     ctx.wake(name);
     Ok(seq)
 }
@@ -113,9 +114,9 @@ pub(crate) fn headers(
     last: u64,
     max: usize,
 ) -> Result<Vec<EntryHeader>, Error> {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     let seqs = first..last.saturating_add(1);
-    let rows = numbered_rows::rows(&*ctx.txn, seqs, |seq| Key::Entry(home, name, seq));
+    let rows = numbered_rows::rows(&*ctx.txn, seqs, |seq| Key::Entry(prefix, name, seq));
     let headers = rows.take(max).map(|row| {
         let (seq, entry): (u64, Entry) = row?;
         let holder = holder(&entry);
@@ -151,12 +152,13 @@ pub(crate) fn redact_body(
     seq: u64,
     author: Option<&str>,
 ) -> Result<(), Error> {
-    let key = Key::Entry(ctx.home(), name, seq);
+    let key = Key::Entry(ctx.prefix(), name, seq);
     let Some(mut entry) = ctx.txn.row::<Entry>(&key)? else {
         return Ok(());
     };
-    let is_redactable = |it: &&mut Envelope| {
-        author.is_none_or(|author| it.from == author && it.group.is_empty()) && !it.is_redacted
+    let is_redactable = |message: &&mut Envelope| {
+        author.is_none_or(|author| message.from == author && message.group.is_empty())
+            && !message.is_redacted
     };
     let Some(envelope) = entry.envelope.as_mut().filter(is_redactable) else {
         return Ok(());
@@ -169,7 +171,7 @@ pub(crate) fn redact_body(
     if let Some(holder) = holder(&entry) {
         let mut share = load_share(ctx, name, holder)?;
         share.bytes = subtract(share.bytes, bytes);
-        let key = Key::QueueShare(ctx.home(), name, holder);
+        let key = Key::QueueShare(ctx.prefix(), name, holder);
         ctx.txn.put_hot(&key, share);
     }
     // The store requires a delete between two puts of an entry.
@@ -185,12 +187,12 @@ pub(crate) fn remove(
     user: &mut User,
     removed: &[EntryHeader],
 ) -> Result<(), Error> {
-    let home = ctx.home();
+    let prefix = ctx.prefix();
     for entry in removed {
         if let Some(refs) = &entry.index_refs {
             message_index::remove(ctx, name, entry.seq, refs)?;
         }
-        ctx.txn.delete_row(&Key::Entry(home, name, entry.seq));
+        ctx.txn.delete_row(&Key::Entry(prefix, name, entry.seq));
         user.entries = subtract(user.entries, 1);
         user.bytes = subtract(user.bytes, entry.bytes);
         ctx.applied.queued_entries = subtract(ctx.applied.queued_entries, 1);
@@ -208,7 +210,7 @@ pub(crate) fn load_share(
     name: &str,
     holder: UserHash,
 ) -> Result<QueueShare, Error> {
-    let key = Key::QueueShare(ctx.home(), name, holder);
+    let key = Key::QueueShare(ctx.prefix(), name, holder);
     Ok(ctx.txn.hot(&key)?.unwrap_or_default())
 }
 
@@ -225,16 +227,16 @@ fn release_shares(
         share.entries += 1;
         share.bytes += entry.bytes;
     }
-    for (holder, freed) in shares {
-        let held = load_share(ctx, name, holder)?;
-        let remaining = QueueShare {
-            entries: subtract(held.entries, freed.entries),
-            bytes: subtract(held.bytes, freed.bytes),
+    for (holder, freed_share) in shares {
+        let current_share = load_share(ctx, name, holder)?;
+        let new_share = QueueShare {
+            entries: subtract(current_share.entries, freed_share.entries),
+            bytes: subtract(current_share.bytes, freed_share.bytes),
         };
-        let key = Key::QueueShare(ctx.home(), name, holder);
-        match remaining.entries {
+        let key = Key::QueueShare(ctx.prefix(), name, holder);
+        match new_share.entries {
             0 => ctx.txn.delete_hot::<QueueShare>(&key),
-            _ => ctx.txn.put_hot(&key, remaining),
+            _ => ctx.txn.put_hot(&key, new_share),
         }
     }
     Ok(())

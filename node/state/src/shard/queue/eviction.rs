@@ -1,21 +1,21 @@
-//! Queue capacity: how much of a queue a sender may hold, and which entries are evicted for a new
-//! one.
+//! Queue capacity: how much of a queue a sender may use, and which entries are evicted to fit a new
+//! entry.
 //!
-//! The messages and notices caused by one user may hold at most as much of a queue as remains free
+//! The messages and notices caused by one user may not take up more of a queue than remains free
 //! ([`FairShare`]). Shares are tracked only when more than an eighth of the queue is in use, so
 //! most messages need just one comparison.
 //!
 //! Entries that any device has acked are retained for the other devices until their space is
-//! needed, and are then evicted oldest first. Their senders get a *delivered* receipt if they have
-//! not already, and the other devices see a skipped range. A queue is therefore full only if none
-//! of its entries has been acked.
+//! needed, and are then evicted oldest first. Their senders get a *delivered* receipt if none was
+//! sent yet, and the other devices see a skipped range. A queue is therefore full only if none of
+//! its entries has been acked.
 
-use roost_base::limits::FairShare;
-use roost_base::types::UserHash;
+use roost_base::ids::UserHash;
+use roost_base::rate_limits::FairShare;
 use roost_proto::storage::User;
 use roost_proto::v1::Code;
 
-use super::{delivery_receipts, entries};
+use super::{delivery_tracking, entries};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 
@@ -23,7 +23,7 @@ use crate::storage::Error;
 /// rejection, and the retry evicts more.
 const EVICT_STEP_ENTRIES_MAX: usize = 4096;
 
-/// Maximum number of entries evicted at a time. Queues with a small limit use fewer.
+/// Maximum number of entries evicted at a time. Queues with a small limit evict fewer.
 const EVICT_PAGE_ENTRIES_MAX: u64 = 64;
 
 /// Whether a queue can accept another entry.
@@ -50,14 +50,14 @@ pub(crate) fn ensure_capacity(
     if is_uncontended(ctx, user, bytes) {
         return Ok(Capacity::Available { counted: false });
     }
-    let mut evicted = 0;
+    let mut evicted_count = 0;
     while let Some(code) = exceeded_limit(ctx, name, user, from, bytes)? {
-        if user.trimmed_seq < user.done_seq || evicted >= EVICT_STEP_ENTRIES_MAX {
+        if user.trimmed_seq < user.done_seq || evicted_count >= EVICT_STEP_ENTRIES_MAX {
             return Ok(Capacity::RetryLater);
         }
         match evict(ctx, name, user)? {
             Some(0) => return Ok(Capacity::Exhausted(code)),
-            Some(count) => evicted += count,
+            Some(count) => evicted_count += count,
             None => return Ok(Capacity::RetryLater),
         }
     }
@@ -118,8 +118,8 @@ fn exceeded_limit(
     if !entries.has_capacity(1) || !total_bytes.has_capacity(bytes) {
         return Ok(Some(Code::QueueFull));
     }
-    let held = entries::load_share(ctx, name, from)?;
-    let is_allowed = entries.allows(held.entries, 1) && total_bytes.allows(held.bytes, bytes);
+    let share = entries::load_share(ctx, name, from)?;
+    let is_allowed = entries.allows(share.entries, 1) && total_bytes.allows(share.bytes, bytes);
     Ok((!is_allowed).then_some(Code::SenderQuota))
 }
 
@@ -130,12 +130,12 @@ fn evict(
     name: &str,
     user: &mut User,
 ) -> Result<Option<usize>, Error> {
-    let page = (ctx.limits.queue_entries_max / 64).clamp(1, EVICT_PAGE_ENTRIES_MAX) as usize;
-    let oldest = entries::headers(ctx, name, user.done_seq + 1, user.delivered_seq, page)?;
+    let page_size = (ctx.limits.queue_entries_max / 64).clamp(1, EVICT_PAGE_ENTRIES_MAX) as usize;
+    let oldest = entries::headers(ctx, name, user.done_seq + 1, user.delivered_seq, page_size)?;
     let Some(last) = oldest.last().map(|entry| entry.seq) else {
         return Ok(Some(0));
     };
-    if !delivery_receipts::report_removed(ctx, name, user, &oldest)? {
+    if !delivery_tracking::report_removed(ctx, name, user, &oldest)? {
         return Ok(None);
     }
     entries::remove(ctx, name, user, &oldest)?;

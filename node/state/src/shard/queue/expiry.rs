@@ -6,7 +6,7 @@
 use roost_proto::storage::{Expire, Outcome, User};
 
 use super::entries::EntryHeader;
-use super::{acks, cleanup_schedule, delivery_receipts, entries};
+use super::{acks, cleanup_schedule, delivery_tracking, entries};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::done;
 use crate::storage::Error;
@@ -21,15 +21,15 @@ pub(crate) const EXPIRY_RETRY_DELAY_MS: u64 = 10_000;
 /// Deletes expired entries from the given users' queues, in order, up to the limit for one step.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, expire: &Expire) -> Result<Outcome, Error> {
     let mut budget = EXPIRE_STEP_ENTRIES_MAX;
-    let mut more = false;
+    let mut has_more = false;
     for name in &expire.users {
         if budget == 0 {
-            more = true;
+            has_more = true;
             break;
         }
-        more |= continue_pass(ctx, name, &mut budget)?;
+        has_more |= continue_pass(ctx, name, &mut budget)?;
     }
-    Ok(done(more))
+    Ok(done(has_more))
 }
 
 /// Continues the pass over one user's queue. Returns true if it has not reached the end.
@@ -61,12 +61,12 @@ fn continue_pass(
     let is_unreported = |entry: &EntryHeader| {
         entry.has_sender
             && entry.seq > user.reported_seq
-            && delivery_receipts::is_delivered(&user, entry.seq)
+            && delivery_tracking::is_delivered(&user, entry.seq)
     };
-    let (expired, kept): (Vec<_>, Vec<_>) = scanned
+    let (expired_entries, retained_entries): (Vec<_>, Vec<_>) = scanned
         .into_iter()
         .partition(|entry| entry.expires_ms <= now && !is_unreported(entry));
-    if !delivery_receipts::report_removed(ctx, name, &user, &expired)? {
+    if !delivery_tracking::report_removed(ctx, name, &user, &expired_entries)? {
         // Postpone this user so that a full outbox does not block the following users.
         let retry_ms = now.saturating_add(EXPIRY_RETRY_DELAY_MS);
         cleanup_schedule::set_expiry(ctx, name, &mut user, retry_ms);
@@ -74,7 +74,7 @@ fn continue_pass(
         return Ok(false);
     }
     user.expiry_seq = last_seq;
-    for entry in &kept {
+    for entry in &retained_entries {
         let due_ms = if entry.expires_ms <= now {
             now.saturating_add(EXPIRY_RETRY_DELAY_MS)
         } else {
@@ -85,9 +85,9 @@ fn continue_pass(
             next_ms => next_ms.min(due_ms),
         };
     }
-    if let Some(last) = expired.last() {
+    if let Some(last) = expired_entries.last() {
         user.expired_seq = user.expired_seq.max(last.seq);
-        entries::remove(ctx, name, &mut user, &expired)?;
+        entries::remove(ctx, name, &mut user, &expired_entries)?;
         advance_head(ctx, name, &mut user)?;
         acks::settle(ctx, name, &mut user)?;
         ctx.wake(name);
@@ -102,10 +102,10 @@ fn continue_pass(
 /// Advances `done_seq` past the expired entries at the head of the queue.
 fn advance_head(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> Result<(), Error> {
     let head = entries::headers(ctx, name, user.done_seq + 1, user.next_seq, 1)?;
-    let next = head.first().map_or(user.next_seq, |entry| entry.seq);
-    let trimmed = user.trimmed_seq == user.done_seq;
-    user.done_seq = next - 1;
-    if trimmed {
+    let head_seq = head.first().map_or(user.next_seq, |entry| entry.seq);
+    let is_trimmed = user.trimmed_seq == user.done_seq;
+    user.done_seq = head_seq - 1;
+    if is_trimmed {
         user.trimmed_seq = user.done_seq;
     }
     Ok(())

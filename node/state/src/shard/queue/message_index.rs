@@ -7,7 +7,7 @@
 //! row, under that message's ref.
 
 use roost_base::auth::ClusterSecret;
-use roost_base::types::{UserHash, UserId};
+use roost_base::ids::{UserHash, UserId};
 use roost_proto::storage::Number;
 use roost_proto::v1::{Envelope, Relation};
 
@@ -20,9 +20,9 @@ use crate::storage::keys::Key;
 pub(crate) struct IndexRefs {
     conversation: UserHash,
     /// The message's own ref, or `None` if that is the entry's seq.
-    own: Option<u64>,
+    own_ref: Option<u64>,
     /// The ref of the message that the entry edits.
-    edited: Option<u64>,
+    edited_ref: Option<u64>,
 }
 
 impl IndexRefs {
@@ -30,17 +30,18 @@ impl IndexRefs {
     pub(crate) fn from_envelope(secret: &ClusterSecret, envelope: &Envelope) -> Option<Self> {
         let has_foreign_ref = !(envelope.group.is_empty() && envelope.to.is_empty());
         // Group notices cannot be edited or deleted.
-        let own = envelope
+        let own_ref = envelope
             .message_ref
             .filter(|_| has_foreign_ref && !envelope.from.is_empty());
         let relates_to = envelope.relates_to.as_deref();
-        let edited = relates_to.filter(|relates_to| relates_to.relation() == Relation::Edit);
+        let edit_target = relates_to.filter(|relates_to| relates_to.relation() == Relation::Edit);
         let refs = Self {
             conversation: conversation_hash(secret, envelope),
-            own: own.map(|message_ref| message_ref.seq),
-            edited: edited.map(|relates_to| relates_to.message_ref.unwrap_or_default().seq),
+            own_ref: own_ref.map(|message_ref| message_ref.seq),
+            edited_ref: edit_target
+                .map(|relates_to| relates_to.message_ref.unwrap_or_default().seq),
         };
-        (refs.own.is_some() || refs.edited.is_some()).then_some(refs)
+        (refs.own_ref.is_some() || refs.edited_ref.is_some()).then_some(refs)
     }
 }
 
@@ -49,14 +50,14 @@ pub(crate) fn insert(ctx: &mut ApplyContext<'_, '_>, name: &str, seq: u64, envel
     let Some(refs) = IndexRefs::from_envelope(ctx.secret, envelope) else {
         return;
     };
-    let (home, conversation) = (ctx.home(), refs.conversation);
+    let (prefix, conversation) = (ctx.prefix(), refs.conversation);
     let row = Number { number: seq };
-    if let Some(message_ref) = refs.own {
-        let key = Key::MessageIndex(home, name, conversation, message_ref, false);
+    if let Some(message_ref) = refs.own_ref {
+        let key = Key::MessageIndex(prefix, name, conversation, message_ref, false);
         ctx.txn.put_row(&key, &row);
     }
-    if let Some(message_ref) = refs.edited {
-        let key = Key::MessageIndex(home, name, conversation, message_ref, true);
+    if let Some(message_ref) = refs.edited_ref {
+        let key = Key::MessageIndex(prefix, name, conversation, message_ref, true);
         ctx.txn.put_row(&key, &row);
     }
 }
@@ -69,13 +70,13 @@ pub(crate) fn remove(
     seq: u64,
     refs: &IndexRefs,
 ) -> Result<(), Error> {
-    let (home, conversation) = (ctx.home(), refs.conversation);
-    if let Some(message_ref) = refs.own {
-        let key = Key::MessageIndex(home, name, conversation, message_ref, false);
+    let (prefix, conversation) = (ctx.prefix(), refs.conversation);
+    if let Some(message_ref) = refs.own_ref {
+        let key = Key::MessageIndex(prefix, name, conversation, message_ref, false);
         ctx.txn.delete_row(&key);
     }
-    if let Some(message_ref) = refs.edited {
-        let key = Key::MessageIndex(home, name, conversation, message_ref, true);
+    if let Some(message_ref) = refs.edited_ref {
+        let key = Key::MessageIndex(prefix, name, conversation, message_ref, true);
         if ctx.txn.row(&key)? == Some(Number { number: seq }) {
             ctx.txn.delete_row(&key);
         }
@@ -95,7 +96,7 @@ pub(crate) fn find(
     let conversation = conversation_hash(ctx.secret, envelope);
     let mut seqs = Vec::new();
     for is_edit in [false, true] {
-        let key = Key::MessageIndex(ctx.home(), name, conversation, message_ref, is_edit);
+        let key = Key::MessageIndex(ctx.prefix(), name, conversation, message_ref, is_edit);
         let row: Option<Number> = ctx.txn.row(&key)?;
         seqs.extend(row.map(|row| row.number));
     }
@@ -110,8 +111,8 @@ pub(crate) fn conversation_hash(secret: &ClusterSecret, envelope: &Envelope) -> 
     let name = [group, to].into_iter().find(|name| !name.is_empty());
     let mut hash = secret.user_hash(name.unwrap_or(from));
     if !to.is_empty() && !UserId::is_group(to) {
-        // Sent messages have refs in the peer's queue, so they must be kept separate from received
-        // ones.
+        // The refs of sent messages come from the peer's queue, so they must be kept separate from
+        // the refs of received messages.
         hash.0.reverse();
     }
     hash

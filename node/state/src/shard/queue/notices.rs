@@ -75,8 +75,8 @@ pub(crate) fn notify_block_change(
     append(ctx, name, user, notice)
 }
 
-/// Notifies the user's devices that one of them, or an administrator, changed the registration
-/// lock. The caller stores `user`.
+/// Notifies the user's devices that a device or an administrator changed the registration lock. The
+/// caller stores `user`.
 pub(crate) fn notify_lock_change(
     ctx: &mut ApplyContext<'_, '_>,
     name: &str,
@@ -85,10 +85,10 @@ pub(crate) fn notify_lock_change(
     is_set: bool,
 ) -> Result<(), Error> {
     let mut devices = user.devices.iter();
-    let by = devices.find(|device| device.device == by_device);
+    let acting_device = devices.find(|device| device.device == by_device);
     let notice = notice::Notice::LockChanged(LockNotice {
         device: by_device,
-        name: by.map_or_else(String::new, |device| device.name.clone()),
+        name: acting_device.map_or_else(String::new, |device| device.name.clone()),
         is_set,
     });
     append(ctx, name, user, notice)

@@ -10,16 +10,16 @@ use crate::shard::engine::rejection::rejection;
 /// Returns the next position expected from the item's producer, or `None` if the producer is
 /// unknown.
 pub(crate) fn expected_position(producers: &[Producer], item: &SendItem) -> Option<u64> {
-    let existing = producers
+    let entry = producers
         .iter()
-        .find(|existing| existing.producer_id == item.producer_id);
-    existing.map(|producer| producer.next_position)
+        .find(|entry| entry.producer_id == item.producer_id);
+    entry.map(|producer| producer.next_position)
 }
 
 /// Rejects an item that is not at its producer's next position.
 pub(crate) fn check(producers: &[Producer], item: &SendItem) -> Result<(), Rejection> {
-    let existing = expected_position(producers, item);
-    let expected = existing.unwrap_or(1);
+    let next_position = expected_position(producers, item);
+    let expected = next_position.unwrap_or(1);
     if item.position == expected {
         return Ok(());
     }
@@ -29,7 +29,7 @@ pub(crate) fn check(producers: &[Producer], item: &SendItem) -> Result<(), Rejec
             "the position was already consumed, and its response is no longer stored",
         ));
     }
-    let gap = match existing {
+    let gap = match next_position {
         Some(_) => rejection(Code::PositionGap, "an earlier position is missing"),
         None => rejection(
             Code::UnknownProducer,
@@ -37,23 +37,23 @@ pub(crate) fn check(producers: &[Producer], item: &SendItem) -> Result<(), Rejec
         ),
     };
     Err(Rejection {
-        expected_position: existing.unwrap_or(0),
+        expected_position: next_position.unwrap_or(0),
         ..gap
     })
 }
 
 /// Consumes the item's position. A new producer may evict the least recently used one.
 pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>, item: &SendItem) {
-    let updated = Producer {
+    let new_producer = Producer {
         producer_id: item.producer_id,
         next_position: item.position.saturating_add(1),
         used_ms: ctx.now(),
     };
-    if let Some(existing) = producers
+    if let Some(entry) = producers
         .iter_mut()
-        .find(|existing| existing.producer_id == item.producer_id)
+        .find(|entry| entry.producer_id == item.producer_id)
     {
-        *existing = updated;
+        *entry = new_producer;
         return;
     }
     let max = ctx.limits.producers_max.max(1) as usize;
@@ -61,17 +61,17 @@ pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>,
         let least_recent = producers
             .iter()
             .enumerate()
-            .min_by_key(|(_, c)| (c.used_ms, c.producer_id));
+            .min_by_key(|(_, producer)| (producer.used_ms, producer.producer_id));
         let index = least_recent.map_or(0, |(index, _)| index);
         producers.remove(index);
     }
-    producers.push(updated);
+    producers.push(new_producer);
 }
 
 /// Removes producers that have been idle for a full window. Returns false if there were none.
 pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>) -> bool {
     let (now, window) = (ctx.now(), ctx.limits.dedup_window_ms);
-    let before = producers.len();
+    let old_len = producers.len();
     producers.retain(|producer| producer.used_ms.saturating_add(window) >= now);
-    before != producers.len()
+    old_len != producers.len()
 }

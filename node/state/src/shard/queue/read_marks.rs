@@ -1,8 +1,8 @@
 //! Read marks that a user sets on other users' messages.
 //!
-//! A mark is stored as a row of the reader and reported to the sender as a *read* watermark.
+//! A mark is stored with the reader's rows and reported to the sender as a *read* watermark.
 
-use roost_base::types::{UserHash, UserId};
+use roost_base::ids::{UserHash, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{GroupReceipt, MembershipRow, Outcome, Read, ReadMarkRow};
 use roost_proto::v1::{Code, Range, Status};
@@ -62,12 +62,12 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
     if !outbox::enqueue_receipts(ctx, vec![(read.from.clone(), Content::Receipt(receipt))])? {
         return Ok(outbox::overloaded());
     }
-    let key = Key::ReadMark(ctx.home(), &read.user, sender);
+    let key = Key::ReadMark(ctx.prefix(), &read.user, sender);
     ctx.txn.put_row(&key, &ReadMarkRow { up_to_seq });
     if mark.is_none() {
         user.read_marks += 1;
-        let fill = UserUsage::ReadMarks(user.read_marks);
-        ctx.effects.users.push(fill);
+        let usage = UserUsage::ReadMarks(user.read_marks);
+        ctx.effects.users.push(usage);
     }
     ctx.txn.put_user(&read.user, user);
     Ok(done(false))
@@ -75,7 +75,7 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
 
 /// Reports to a group how far this member has read its messages.
 fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcome, Error> {
-    let key = Key::Membership(ctx.home(), &read.user, &read.from);
+    let key = Key::Membership(ctx.prefix(), &read.user, &read.from);
     let Some(mut membership): Option<MembershipRow> = ctx.txn.row(&key)? else {
         return Ok(rejected(
             Code::NotFound,
@@ -111,7 +111,7 @@ pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Resul
         return Ok(0);
     }
     if UserId::is_group(&read.from) {
-        let key = Key::Membership(ctx.home(), &read.user, &read.from);
+        let key = Key::Membership(ctx.prefix(), &read.user, &read.from);
         let membership: Option<MembershipRow> = ctx.txn.row(&key)?;
         return Ok(membership.map_or(0, |membership| membership.read_seq));
     }
@@ -126,6 +126,6 @@ pub(crate) fn read_up_to(
     name: &str,
     sender: UserHash,
 ) -> Result<Option<u64>, Error> {
-    let mark: Option<ReadMarkRow> = ctx.txn.row(&Key::ReadMark(ctx.home(), name, sender))?;
+    let mark: Option<ReadMarkRow> = ctx.txn.row(&Key::ReadMark(ctx.prefix(), name, sender))?;
     Ok(mark.map(|mark| mark.up_to_seq))
 }

@@ -33,7 +33,7 @@ pub(crate) fn authorize_in_group(
     };
     let seq = relates_to.message_ref.unwrap_or_default().seq;
     let receipts: Option<GroupReceipts> =
-        ctx.txn.row(&Key::GroupReceipts(ctx.home(), group, seq))?;
+        ctx.txn.row(&Key::GroupReceipts(ctx.prefix(), group, seq))?;
     let is_admin = role >= GroupRole::Admin;
     let is_allowed = receipts.is_some_and(|receipts| sender == receipts.sender)
         || is_admin && relates_to.relation() == Relation::Deletion;

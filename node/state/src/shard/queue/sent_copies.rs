@@ -13,7 +13,7 @@ use roost_proto::storage::{MessageCopy, Outcome, Read, User};
 use roost_proto::v1::{Envelope, ReadNotice, notice};
 
 use super::eviction::Capacity;
-use super::{delivery_receipts, entries, eviction, notices, read_marks, redaction};
+use super::{delivery_tracking, entries, eviction, notices, read_marks, redaction};
 use crate::shard::accounts::media;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
@@ -77,7 +77,7 @@ fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<(), Error>
     {
         let ttl_ms = notices::TTL_MS;
         let seq = entries::append(ctx, &read.user, &mut user, envelope, ttl_ms, None)?;
-        delivery_receipts::skip_newest(&mut user, seq);
+        delivery_tracking::skip_newest(&mut user, seq);
         ctx.txn.put_user(&read.user, user);
     }
     Ok(())
@@ -97,7 +97,7 @@ fn append(
         Capacity::Available { counted } => {
             let seq = entries::append(ctx, name, user, envelope, ttl_ms, counted.then_some(from))?;
             // The sending device already has the message.
-            delivery_receipts::skip_newest(user, seq);
+            delivery_tracking::skip_newest(user, seq);
         }
         Capacity::RetryLater | Capacity::Exhausted(_) => ctx.effects.dropped_copies += 1,
     }

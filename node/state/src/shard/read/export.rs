@@ -6,8 +6,8 @@ use roost_proto::accounts::Profile;
 use roost_proto::admin::ExportedRow;
 use roost_proto::peer::{ExportUser, UserExport};
 use roost_proto::storage::{
-    AccountRow, Device, Entry, ItemRow, Lookups, Media, MembershipRow, ReadMarkRow, ReceiptRow,
-    User,
+    AccountSettings, Device, Entry, ItemRow, Lookups, Media, MembershipRow, ReadMarkRow,
+    ReceiptRow, User,
 };
 use roost_proto::v1::{Contact, Kind, Range, Receipt};
 use serde_json::{Value, json};
@@ -34,19 +34,22 @@ fn export_page(reader: &Reader<'_>, name: &str, from: &[u8]) -> Result<UserExpor
     let mut bytes = 0;
     for row in reader.rows_of_user(name, from) {
         let row = row?;
-        let exported = export_row(name, &user, &row)?;
-        bytes += exported.iter().map(|row| row.json.len()).sum::<usize>();
-        let rows = page.rows.len() + exported.len();
+        let exported_rows = export_row(name, &user, &row)?;
+        bytes += exported_rows
+            .iter()
+            .map(|row| row.json.len())
+            .sum::<usize>();
+        let rows = page.rows.len() + exported_rows.len();
         if !page.rows.is_empty() && (rows > PAGE_ROWS_MAX || bytes > PAGE_BYTES_MAX) {
             page.next = row.position;
             break;
         }
-        page.rows.extend(exported);
+        page.rows.extend(exported_rows);
     }
     Ok(page)
 }
 
-/// Converts a stored row to exported rows. Returns none for index rows.
+/// Converts a stored row to exported rows. Index rows are not exported.
 fn export_row(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>, storage::Error> {
     let key = Key::decode(Column::State, &row.key)?;
     let row_kind = key.kind_name();
@@ -77,8 +80,8 @@ fn export_row(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>
             let json = receipt_json(&row.receipt.unwrap_or_default(), row.written_ms);
             vec![json_row("receipt", &json)]
         }
-        Key::AccountRow(..) => {
-            let row: AccountRow = value::decode(row_kind, &row.key, value)?;
+        Key::AccountSettings(..) => {
+            let row: AccountSettings = value::decode(row_kind, &row.key, value)?;
             let targets = row.push_targets.iter().map(|target| {
                 json!({ "device": target.device, "service": target.service().as_str_name() })
             });
@@ -221,17 +224,17 @@ mod tests {
 
     use prost::Message as _;
     use roost_base::auth::ClusterSecret;
-    use roost_base::types::{ReplicaId, UserHash};
+    use roost_base::ids::{ReplicaId, UserHash};
     use roost_proto::storage::{Batch, Command, Limits, command};
 
     use super::*;
     use crate::shard::{Machine as _, Txn, UserShard};
-    use crate::storage::keys::Home;
+    use crate::storage::keys::StatePrefix;
     use crate::storage::memory::MemoryStore;
     use crate::storage::{Batch as Writes, Store as _};
     use crate::testing::{NOON_MS, SHARD, add, limits, messages};
 
-    const HOME: Home = Home {
+    const STATE_PREFIX: StatePrefix = StatePrefix {
         replica: ReplicaId(1),
         generation: 1,
     };
@@ -259,9 +262,9 @@ mod tests {
                 .collect(),
             ..Batch::default()
         };
-        let mut txn = Txn::new(&store, HOME);
+        let mut txn = Txn::new(&store, STATE_PREFIX);
         machine.apply(&mut txn, &batch).unwrap();
-        let mark = Key::ReadMark(HOME, "bob", UserHash([0xab; 16]));
+        let mark = Key::ReadMark(STATE_PREFIX, "bob", UserHash([0xab; 16]));
         txn.put_row(&mark, &ReadMarkRow { up_to_seq: 3 });
         store.write(Writes(txn.into_ops())).unwrap();
         store
@@ -269,7 +272,7 @@ mod tests {
 
     /// Returns all pages, and their rows as (kind, JSON).
     fn export(store: &MemoryStore, name: &str) -> (Vec<UserExport>, Vec<(String, Value)>) {
-        let reader = Reader::new(store, HOME);
+        let reader = Reader::new(store, STATE_PREFIX);
         let mut pages = vec![export_page(&reader, name, b"").unwrap()];
         while let Some(last) = pages.last().filter(|last| !last.next.is_empty()) {
             pages.push(export_page(&reader, name, &last.next).unwrap());
@@ -304,9 +307,9 @@ mod tests {
     #[test]
     fn each_page_resumes_after_the_previous_one() {
         let count = 2 * PAGE_ROWS_MAX as u64;
-        let sent = (1..=count).step_by(100);
-        let sent = sent.map(|first| messages("bob", first..=first + 99));
-        let store = store_with(std::iter::once(add("bob")).chain(sent).collect());
+        let sends = (1..=count).step_by(100);
+        let sends = sends.map(|first| messages("bob", first..=first + 99));
+        let store = store_with(std::iter::once(add("bob")).chain(sends).collect());
         let (pages, rows) = export(&store, "bob");
         assert_eq!(pages.len(), 3);
         assert!(pages.iter().all(|page| page.rows.len() <= PAGE_ROWS_MAX));

@@ -1,7 +1,7 @@
 //! Read access to a shard's state for the layers above, outside of apply. Only a leader that has
 //! applied the first entry of its own term may serve clients from these reads.
 
-mod contacts;
+mod contacts_and_groups;
 mod export;
 pub mod queries;
 mod queue;
@@ -9,22 +9,23 @@ mod queue;
 use bytes::Bytes;
 pub use export::export;
 pub use queue::{OLDEST_QUEUES_MAX, Slice};
-use roost_base::admission::queue_count;
-use roost_base::types::{DeviceId, ShardId, UserId};
+use roost_base::admission_policy::queue_count;
+use roost_base::ids::{DeviceId, ShardId, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    AccountRow, Applied, FormerDevice, Job, JobId, Media, OutboxHead, OutboxItem, OutboxRow, User,
+    AccountSettings, Applied, FormerDevice, Job, JobId, Media, OutboxHead, OutboxItem, OutboxRow,
+    User,
 };
 use xxhash_rust::xxh3::Xxh3;
 
 use super::engine::numbered_rows;
 use super::queue::entries::entry_bytes;
-use super::queue::receipts::receipt_bytes;
-use crate::storage::keys::{self, Home, Key};
+use super::queue::receipt_inbox::receipt_bytes;
+use crate::storage::keys::{self, Key, StatePrefix};
 use crate::storage::{Column, Error, Read, Rows, value};
 
 /// Number of files per page of [`Reader::media_page`].
-const PAGE_FILES: usize = 1_024;
+const FILES_PER_PAGE: usize = 1_024;
 
 /// A page of files, as (owner, id, row).
 pub type MediaPage = Vec<(String, String, Media)>;
@@ -33,7 +34,7 @@ pub type MediaPage = Vec<(String, String, Media)>;
 #[derive(Clone, Copy)]
 pub struct Reader<'a> {
     store: &'a dyn Read,
-    home: Home,
+    prefix: StatePrefix,
 }
 
 /// An encoded row that is stored under a user's id.
@@ -50,8 +51,8 @@ pub struct UserRow {
 impl<'a> Reader<'a> {
     /// Creates a reader for the live store or a snapshot of it.
     #[must_use]
-    pub fn new(store: &'a dyn Read, home: Home) -> Self {
-        Self { store, home }
+    pub fn new(store: &'a dyn Read, prefix: StatePrefix) -> Self {
+        Self { store, prefix }
     }
 
     /// Returns the shard time and the totals over all users.
@@ -59,7 +60,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
     pub fn applied(&self) -> Result<Applied, Error> {
-        Ok(value::get(self.store, &Key::Applied(self.home))?.unwrap_or_default())
+        Ok(value::get(self.store, &Key::Applied(self.prefix))?.unwrap_or_default())
     }
 
     /// Returns a user's row. An account that is being erased still has one.
@@ -67,15 +68,15 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
     pub fn user(&self, name: &str) -> Result<Option<User>, Error> {
-        value::get(self.store, &Key::User(self.home, name))
+        value::get(self.store, &Key::User(self.prefix, name))
     }
 
     /// Returns an account's rarely read fields.
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn account(&self, name: &str) -> Result<AccountRow, Error> {
-        Ok(value::get(self.store, &Key::AccountRow(self.home, name))?.unwrap_or_default())
+    pub fn account(&self, name: &str) -> Result<AccountSettings, Error> {
+        Ok(value::get(self.store, &Key::AccountSettings(self.prefix, name))?.unwrap_or_default())
     }
 
     /// Returns the record of a replaced device.
@@ -83,7 +84,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
     pub fn former_device(&self, name: &str, device: u32) -> Result<Option<FormerDevice>, Error> {
-        let key = Key::FormerDevice(self.home, name, DeviceId(device));
+        let key = Key::FormerDevice(self.prefix, name, DeviceId(device));
         value::get(self.store, &key)
     }
 
@@ -92,7 +93,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
     pub fn media(&self, user: &str, id: &str) -> Result<Option<Media>, Error> {
-        value::get(self.store, &Key::Media(self.home, user, id))
+        value::get(self.store, &Key::Media(self.prefix, user, id))
     }
 
     /// Returns the next page of all users' files, or an empty page at the end. `after` is the last
@@ -102,8 +103,10 @@ impl<'a> Reader<'a> {
     /// Fails if the store fails or a row is corrupt.
     pub fn media_page(&self, after: &mut Option<(String, String)>) -> Result<MediaPage, Error> {
         let last = after.as_ref().map(|(user, id)| (&**user, &**id));
-        let rows = self.store.scan(Column::State, keys::media(self.home, last));
-        let rows = decode_rows(rows, PAGE_FILES, |key, bytes, value| {
+        let rows = self
+            .store
+            .scan(Column::State, keys::media(self.prefix, last));
+        let rows = decode_rows(rows, FILES_PER_PAGE, |key, bytes, value| {
             Ok(match key {
                 Key::Media(_, user, id) => {
                     let media = value::decode(key.kind_name(), bytes, value)?;
@@ -127,9 +130,9 @@ impl<'a> Reader<'a> {
         after: Option<JobId>,
         max: usize,
     ) -> Result<Vec<(JobId, Job)>, Error> {
-        let mut range = keys::jobs_until(self.home, now_ms);
+        let mut range = keys::jobs_until(self.prefix, now_ms);
         if let Some(id) = after {
-            range.start = Key::Job(self.home, id.due_ms, id.number.saturating_add(1)).encode();
+            range.start = Key::Job(self.prefix, id.due_ms, id.number.saturating_add(1)).encode();
         }
         let rows = self.store.scan(Column::State, range);
         let rows = decode_rows(rows, max, |key, bytes, value| {
@@ -158,7 +161,7 @@ impl<'a> Reader<'a> {
         bytes_max: u64,
     ) -> Result<Vec<(u64, OutboxItem)>, Error> {
         let numbers = from_number..self.outbox_head(destination)?.next_number;
-        let key = |number| Key::Outbox(self.home, destination, number);
+        let key = |number| Key::Outbox(self.prefix, destination, number);
         let (mut items, mut bytes, mut queues) = (Vec::new(), 0, 0_usize);
         for row in numbered_rows::rows(self.store, numbers, key).take(max) {
             let (number, row): (u64, OutboxRow) = row?;
@@ -178,7 +181,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
     pub fn outbox_head(&self, destination: ShardId) -> Result<OutboxHead, Error> {
-        let key = Key::OutboxHead(self.home, destination);
+        let key = Key::OutboxHead(self.prefix, destination);
         Ok(value::get(self.store, &key)?.unwrap_or_default())
     }
 
@@ -187,11 +190,11 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
     pub fn outbox_heads(&self) -> Result<Vec<(ShardId, OutboxHead)>, Error> {
-        let range = keys::outbox_heads(self.home);
+        let range = keys::outbox_heads(self.prefix);
         let rows = self.store.scan(Column::State, range);
-        let rows = decode_rows(rows, usize::MAX, |parsed, key, value| {
+        let rows = decode_rows(rows, usize::MAX, |decoded_key, key, value| {
             let head: OutboxHead = value::decode("outbox head", key, value)?;
-            Ok(match parsed {
+            Ok(match decoded_key {
                 Key::OutboxHead(_, destination) => Some((destination, head)),
                 _ => None,
             })
@@ -205,7 +208,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
     pub fn due_expiries(&self, now_ms: u64, max: usize) -> Result<Vec<UserId>, Error> {
-        self.scan_user_ids(keys::expiry_until(self.home, now_ms), max)
+        self.scan_user_ids(keys::expiry_until(self.prefix, now_ms), max)
     }
 
     /// Returns the users with non-empty queues and the time of each queue's next expiry check,
@@ -218,14 +221,14 @@ impl<'a> Reader<'a> {
         after: Option<&(u64, UserId)>,
         max: usize,
     ) -> Result<Vec<(u64, UserId)>, Error> {
-        let mut range = keys::expiry_until(self.home, u64::MAX);
+        let mut range = keys::expiry_until(self.prefix, u64::MAX);
         if let Some((due_ms, user)) = after {
-            range.start = key_after(&Key::Expiry(self.home, *due_ms, user.as_str()));
+            range.start = key_after(&Key::Expiry(self.prefix, *due_ms, user.as_str()));
         }
         let rows = self.store.scan(Column::State, range);
-        let rows = decode_rows(rows, max, |parsed, key, _| {
+        let rows = decode_rows(rows, max, |decoded_key, key, _| {
             let name = user_id_from_key(key)?;
-            Ok(match parsed {
+            Ok(match decoded_key {
                 Key::Expiry(_, due_ms, _) => name.map(|name| (due_ms, name)),
                 _ => None,
             })
@@ -238,9 +241,9 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
     pub fn pending_trims(&self, after: Option<&UserId>, max: usize) -> Result<Vec<UserId>, Error> {
-        let mut range = keys::trims(self.home);
+        let mut range = keys::trims(self.prefix);
         if let Some(user) = after {
-            range.start = key_after(&Key::Trim(self.home, user.as_str()));
+            range.start = key_after(&Key::Trim(self.prefix, user.as_str()));
         }
         self.scan_user_ids(range, max)
     }
@@ -254,7 +257,7 @@ impl<'a> Reader<'a> {
         after: Option<&UserId>,
         max: usize,
     ) -> Result<Vec<(UserId, User)>, Error> {
-        let range = keys::users(self.home, after.map(UserId::as_str));
+        let range = keys::users(self.prefix, after.map(UserId::as_str));
         let mut users = Vec::new();
         for row in self.store.scan(Column::State, range) {
             if users.len() == max {
@@ -276,10 +279,10 @@ impl<'a> Reader<'a> {
         name: &str,
         from: &[u8],
     ) -> impl Iterator<Item = Result<UserRow, Error>> + use<'a> {
-        let Self { store, home } = *self;
-        let home_bytes = keys::home_range(home).start;
+        let Self { store, prefix } = *self;
+        let home_bytes = keys::generation_range(prefix).start;
         let first = Bytes::from([&home_bytes[..], from].concat());
-        let ranges = keys::rows_of_user(home, name).into_iter();
+        let ranges = keys::rows_of_user(prefix, name).into_iter();
         let rows = ranges.flat_map(move |range| {
             let start = range.start.max(first.clone());
             store.scan(Column::State, start..range.end)
@@ -302,17 +305,17 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
     pub fn digest(&self) -> Result<u128, Error> {
-        let all = keys::home_range(self.home);
+        let range = keys::generation_range(self.prefix);
         let mut hasher = Xxh3::new();
-        for row in self.store.scan(Column::State, all.clone()) {
+        for row in self.store.scan(Column::State, range.clone()) {
             let (key, value) = row?;
-            let parsed = Key::decode(Column::State, &key)?;
+            let decoded_key = Key::decode(Column::State, &key)?;
             // Not written by apply. It contains log indexes, which depend on batch sizes.
-            if matches!(parsed, Key::RaftState(_)) {
+            if matches!(decoded_key, Key::RaftState(_)) {
                 continue;
             }
-            let payload = value::decode_raw(parsed.kind_name(), &key, value)?;
-            for part in [&key[all.start.len()..], &payload[..]] {
+            let payload = value::decode_raw(decoded_key.kind_name(), &key, value)?;
+            for part in [&key[range.start.len()..], &payload[..]] {
                 hasher.update(&(part.len() as u64).to_le_bytes());
                 hasher.update(part);
             }
@@ -331,7 +334,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns the size that an outbox item counts for in transit.
+/// Returns the number of bytes that an outbox item counts against the size limit of a batch.
 fn item_bytes(item: &OutboxItem) -> u64 {
     match &item.content {
         Some(Content::Receipt(receipt)) => receipt_bytes(receipt),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use roost_base::auth::ClusterSecret;
-use roost_base::types::{InvalidId, UserId};
+use roost_base::ids::{InvalidId, UserId};
 use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
 use roost_proto::peer::{
     AccountState, DeviceSummary, EphemeralRequest, FindUsers, FoundUsers, ListUsers, LookupState,
@@ -56,7 +56,8 @@ pub fn account(reader: &Reader<'_>, user: &str) -> Result<AccountState, Error> {
     })
 }
 
-/// Returns a user's lookup budget, and the peers whose lookup would be charged.
+/// Returns the state of a user's lookup budget, and the requested peers that the user would be
+/// charged for.
 pub fn lookups(
     reader: &Reader<'_>,
     secret: &ClusterSecret,
@@ -71,11 +72,11 @@ pub fn lookups(
     if request.only_if_spent && state.wait_ms == 0 {
         return Ok(state);
     }
-    let charged: BTreeSet<u64> = reader.lookups(user)?.into_iter().collect();
+    let charged_peers: BTreeSet<u64> = reader.lookups(user)?.into_iter().collect();
     let is_small = request.peers.len() <= RELATED_PEERS_MAX;
     for peer in request.peers {
         let is_known = peer == *user
-            || charged.contains(&lookup_hash(secret, user, &peer))
+            || charged_peers.contains(&lookup_hash(secret, user, &peer))
             || is_small && reader.is_known_peer(secret, user, &peer)?;
         if !is_known {
             state.unknown.push(peer);
@@ -89,7 +90,7 @@ pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error
     let limit = (request.limit as usize).clamp(1, LIST_USERS_MAX);
     let after = UserId::parse(&request.after).ok();
     let page = reader.list_users(after.as_ref(), limit)?;
-    let more = page.len() == limit;
+    let has_more = page.len() == limit;
     let last = page
         .last()
         .map(|(user, _)| user.to_string())
@@ -115,7 +116,11 @@ pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error
                 .collect(),
         })
         .collect();
-    Ok(UserList { users, more, last })
+    Ok(UserList {
+        users,
+        more: has_more,
+        last,
+    })
 }
 
 /// Returns the metadata of a user's file.
@@ -219,7 +224,8 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
     })
 }
 
-/// Returns the receipts of a group message. They are empty for anyone but its sender.
+/// Returns the receipts of a group message. The result is empty unless the requester sent the
+/// message.
 pub fn message_receipts(
     reader: &Reader<'_>,
     request: &ReadGroupReceipts,
@@ -295,7 +301,7 @@ fn visible_profile(
     let Some(contact) = reader.contact(user.as_str(), by.as_str())? else {
         return Ok(Profile::default());
     };
-    let visible = if contact.is_listed || !profile.contacts_only {
+    let visible_fields = if contact.is_listed || !profile.contacts_only {
         profile
     } else {
         Profile::default()
@@ -306,7 +312,7 @@ fn visible_profile(
         } else {
             0
         },
-        ..visible
+        ..visible_fields
     })
 }
 
@@ -376,7 +382,7 @@ mod tests {
 
     use super::*;
     use crate::testing::add;
-    use crate::testing::harness::Shard;
+    use crate::testing::shard_fixture::Shard;
 
     fn ephemeral_request(event: ephemeral_event::Event) -> EphemeralRequest {
         EphemeralRequest {
@@ -393,13 +399,13 @@ mod tests {
     /// Returns whether Ann's event reaches Bob, and whether her presence request does.
     fn run_filter(shard: &Shard, request: EphemeralRequest) -> (bool, bool) {
         let (ann, bob) = (UserId::parse("ann").unwrap(), UserId::parse("bob").unwrap());
-        let allowed = filter_ephemeral(&shard.reader(), &bob, &ann, request).unwrap();
-        let allowed = allowed.unwrap_or_default();
-        let has_event = allowed
+        let filtered_request = filter_ephemeral(&shard.reader(), &bob, &ann, request).unwrap();
+        let filtered_request = filtered_request.unwrap_or_default();
+        let has_event = filtered_request
             .event
             .and_then(|ephemeral| ephemeral.event)
             .is_some();
-        (has_event, allowed.wants_presence)
+        (has_event, filtered_request.wants_presence)
     }
 
     /// Presence is neither revealed nor received without the recipient's consent.

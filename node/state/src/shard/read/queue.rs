@@ -3,15 +3,15 @@
 //! A queue is read through its user's row: entries at or below `done_seq` count as deleted, even if
 //! their rows still exist.
 
-use roost_base::types::DeviceId;
+use roost_base::ids::DeviceId;
 use roost_proto::storage::{Entry, ReceiptRow};
 use roost_proto::v1::{Range, Receipt, Receipts};
 
 use super::Reader;
 use crate::shard::engine::numbered_rows;
-use crate::shard::queue::delivery_receipts;
+use crate::shard::queue::delivery_tracking;
 use crate::shard::queue::entries::entry_bytes;
-use crate::shard::queue::receipts::receipt_bytes;
+use crate::shard::queue::receipt_inbox::receipt_bytes;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -50,8 +50,8 @@ impl Reader<'_> {
         bytes_max: u64,
     ) -> Result<Slice, Error> {
         let mut slice = self.read_slice(name, from_seq, entries_max, bytes_max)?;
-        // Reread the user's row after the entries, so that it covers any that were deleted
-        // concurrently.
+        // Reread the user's row after the entries, so that it accounts for entries that were
+        // deleted concurrently.
         if !slice.skipped.is_empty() {
             slice.missed_seq = self.user(name)?.map_or(u64::MAX, |user| {
                 let lost_seq = user.lost.last().map_or(0, |range| range.last);
@@ -80,9 +80,9 @@ impl Reader<'_> {
         if slice.next_seq >= user.next_seq || entries_max == 0 {
             return Ok(slice);
         }
-        let rest = slice.next_seq..user.next_seq;
-        let key = |seq| Key::Entry(self.home, name, seq);
-        for row in numbered_rows::rows(self.store, rest, key) {
+        let seqs = slice.next_seq..user.next_seq;
+        let key = |seq| Key::Entry(self.prefix, name, seq);
+        for row in numbered_rows::rows(self.store, seqs, key) {
             let (seq, entry): (u64, Entry) = row?;
             bytes += entry.envelope.as_ref().map_or(0, entry_bytes);
             if !slice.entries.is_empty() && bytes > bytes_max {
@@ -113,7 +113,7 @@ impl Reader<'_> {
         max: usize,
         bytes_max: u64,
     ) -> Result<Receipts, Error> {
-        // Fast path: most reads find no new receipts, which the user's row alone shows.
+        // Fast path: most reads find no new receipts, and the user's row is enough to detect that.
         let user = self.user(name)?.unwrap_or_default();
         if user.next_revision <= after_revision.saturating_add(1) {
             return Ok(Receipts::default());
@@ -121,7 +121,7 @@ impl Reader<'_> {
         let mut receipts: Vec<Receipt> = Vec::new();
         let mut bytes = 0;
         let revisions = after_revision + 1..user.next_revision;
-        let key = |revision| Key::Receipt(self.home, name, revision);
+        let key = |revision| Key::Receipt(self.prefix, name, revision);
         for row in numbered_rows::rows(self.store, revisions, key).take(max) {
             let (_, row): (u64, ReceiptRow) = row?;
             let receipt = row.receipt.unwrap_or_default();
@@ -134,8 +134,10 @@ impl Reader<'_> {
         // Reread the user's row after the receipts, so that a concurrently deleted receipt counts
         // as missed rather than as never written.
         let user = self.user(name)?.unwrap_or_default();
-        let acked = user.devices.iter().map(|device| device.receipt_revision);
-        let deleted_up_to = user.dropped_revision.max(acked.min().unwrap_or(0));
+        let acked_revisions = user.devices.iter().map(|device| device.receipt_revision);
+        let deleted_up_to = user
+            .dropped_revision
+            .max(acked_revisions.min().unwrap_or(0));
         let mut missed_up_to = if after_revision < deleted_up_to {
             deleted_up_to
         } else {
@@ -147,7 +149,7 @@ impl Reader<'_> {
         if after_revision.max(missed_up_to) < user.lost_revision {
             match receipts.partition_point(|receipt| receipt.revision < user.lost_revision) {
                 0 => missed_up_to = user.lost_revision,
-                before => receipts.truncate(before),
+                gap_index => receipts.truncate(gap_index),
             }
         }
         Ok(Receipts {
@@ -175,23 +177,23 @@ impl Reader<'_> {
 }
 
 impl Slice {
-    /// Removes the copies of messages that this device sent and appends their seqs to `own`, which
-    /// holds only lower seqs. Skipped ranges above `missed_seq` are also such copies: they were
-    /// deleted once the other devices had acknowledged them.
-    pub fn remove_own_copies(&mut self, device: DeviceId, own: &mut Vec<Range>) {
+    /// Removes the copies of messages that this device sent and appends their seqs to `own_seqs`,
+    /// which must hold only lower seqs. Skipped ranges above `missed_seq` are moved there too: they
+    /// are copies that were deleted once the other devices had acknowledged them.
+    pub fn remove_own_copies(&mut self, device: DeviceId, own_seqs: &mut Vec<Range>) {
         self.entries.retain(|(seq, entry)| {
             let envelope = entry.envelope.as_ref();
-            let is_own =
-                envelope.is_some_and(|sent| !sent.to.is_empty() && sent.device == device.0);
+            let is_own = envelope
+                .is_some_and(|message| !message.to.is_empty() && message.device == device.0);
             if is_own {
-                delivery_receipts::push_seq(own, *seq);
+                delivery_tracking::push_seq(own_seqs, *seq);
             }
             !is_own
         });
         let is_own = |range: &mut Range| range.first > self.missed_seq;
-        own.extend(self.skipped.extract_if(.., is_own));
-        own.sort_unstable_by_key(|range| range.first);
-        own.dedup_by(|next, range| {
+        own_seqs.extend(self.skipped.extract_if(.., is_own));
+        own_seqs.sort_unstable_by_key(|range| range.first);
+        own_seqs.dedup_by(|next, range| {
             let is_adjacent = range.last + 1 == next.first;
             range.last = if is_adjacent { next.last } else { range.last };
             is_adjacent

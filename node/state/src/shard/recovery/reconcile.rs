@@ -17,7 +17,7 @@
 //! outbox. The rolled-back shard sends to all shards, and every other shard sends to the
 //! rolled-back one.
 
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     Applied, GroupResponse, Job, JobId, OutboxItem, Reconciliation, User, job,
@@ -28,7 +28,7 @@ use super::seq_gaps::Leap;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::txn::Txn;
 use crate::shard::engine::{outbox, timers};
-use crate::shard::groups::members::GroupState;
+use crate::shard::groups::group_state::GroupState;
 use crate::shard::groups::{management, memberships};
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
@@ -43,12 +43,12 @@ const BACKLOG_ROWS_MAX: u64 = 4096;
 /// Delay before a paused scan resumes.
 const PAUSE_MS: u64 = 1_000;
 
-/// Schedules reconciliation with all shards, in a state that is not being served yet. The caller
+/// Schedules reconciliation with all shards. Called before the shard starts serving. The caller
 /// stores `applied`.
 pub(crate) fn start_after_leap(txn: &mut Txn<'_>, applied: &mut Applied, leap: Leap) {
-    let key = |id: JobId, txn: &Txn<'_>| Key::Job(txn.home(), id.due_ms, id.number);
-    if let Some(unfinished) = applied.reconciliation {
-        txn.delete_row(&key(unfinished, txn));
+    let key = |id: JobId, txn: &Txn<'_>| Key::Job(txn.prefix(), id.due_ms, id.number);
+    if let Some(unfinished_job) = applied.reconciliation {
+        txn.delete_row(&key(unfinished_job, txn));
     }
     let id = JobId {
         due_ms: applied.time_ms,
@@ -71,21 +71,24 @@ pub(crate) fn start_after_leap(txn: &mut Txn<'_>, applied: &mut Applied, leap: L
 /// shard. Returns false if the shard does not exist.
 pub(crate) fn start_for_shard(
     ctx: &mut ApplyContext<'_, '_>,
-    recovered: u32,
+    recovered_shard: u32,
 ) -> Result<bool, Error> {
-    if recovered >= ctx.shards {
+    if recovered_shard >= ctx.shards {
         return Ok(false);
     }
     let mut scan = Reconciliation {
-        shards: vec![recovered],
+        shards: vec![recovered_shard],
         ..Reconciliation::default()
     };
     if let Some(id) = ctx.applied.reconciliation {
-        if let Some(job::Job::Reconcile(running)) = timers::get(ctx, id)?.and_then(|it| it.job) {
-            let is_included = includes(&running, ShardId(recovered));
-            scan = running;
+        if let Some(job::Job::Reconcile(running_scan)) =
+            timers::get(ctx, id)?.and_then(|row| row.job)
+        {
+            let is_included = includes(&running_scan, ShardId(recovered_shard));
+            scan = running_scan;
             scan.after.clear();
-            scan.shards.extend((!is_included).then_some(recovered));
+            scan.shards
+                .extend((!is_included).then_some(recovered_shard));
         }
         timers::remove(ctx, id);
     }
@@ -93,7 +96,7 @@ pub(crate) fn start_for_shard(
     Ok(true)
 }
 
-/// Runs job `id`, which has already been deleted, by scanning the next batch of users.
+/// Runs job `id` by scanning the next batch of users. The job's row has already been deleted.
 pub(crate) fn run(
     ctx: &mut ApplyContext<'_, '_>,
     id: JobId,
@@ -110,12 +113,12 @@ pub(crate) fn run(
         let Some((name, user)) = next_user(ctx, &scan.after)? else {
             return Ok(());
         };
-        let sent = if user.is_group {
+        let result = if user.is_group {
             check_group(ctx, &scan, &name, user)?
         } else {
             check_account(ctx, &scan, &name, &user)?
         };
-        let Some(rows_read) = sent else {
+        let Some(rows_read) = result else {
             schedule(ctx, ctx.now().saturating_add(PAUSE_MS), scan);
             return Ok(());
         };
@@ -147,7 +150,7 @@ fn notify_other_shards(ctx: &mut ApplyContext<'_, '_>) -> Result<(), Error> {
 
 fn next_user(ctx: &ApplyContext<'_, '_>, after: &str) -> Result<Option<(String, User)>, Error> {
     let after = Some(after).filter(|after| !after.is_empty());
-    for row in ctx.txn.scan(keys::users(ctx.home(), after)) {
+    for row in ctx.txn.scan(keys::users(ctx.prefix(), after)) {
         let (key, bytes) = row?;
         if let Key::User(_, name) = Key::decode(Column::State, &key)? {
             return Ok(Some((name.to_owned(), value::decode("user", &key, bytes)?)));
@@ -187,11 +190,12 @@ fn check_account(
     let (mut groups, mut contacts) = (memberships::load_all(ctx, name)?, load_contacts(ctx, name)?);
     let rows_read = groups.len() + contacts.len();
     groups.retain(|(group, _)| includes(scan, ctx.shard_of(group)));
-    contacts
-        .retain(|it| it.is_subscribed || it.is_subscriber || it.is_pending_out || it.is_pending_in);
-    contacts.retain(|it| includes(scan, ctx.shard_of(&it.user)));
+    contacts.retain(|entry| {
+        entry.is_subscribed || entry.is_subscriber || entry.is_pending_out || entry.is_pending_in
+    });
+    contacts.retain(|entry| includes(scan, ctx.shard_of(&entry.user)));
     let peers = groups.iter().map(|(group, _)| group);
-    if has_backlog(ctx, peers.chain(contacts.iter().map(|it| &it.user)))? {
+    if has_backlog(ctx, peers.chain(contacts.iter().map(|entry| &entry.user)))? {
         return Ok(None);
     }
     let claims = groups.into_iter().map(|(group, row)| {
@@ -215,7 +219,7 @@ fn check_account(
 /// Loads a user's contacts without the names and groups that the user assigned to them.
 fn load_contacts(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Vec<Contact>, Error> {
     let mut contacts = Vec::new();
-    for row in ctx.txn.scan(keys::contacts_of(ctx.home(), name)) {
+    for row in ctx.txn.scan(keys::contacts_of(ctx.prefix(), name)) {
         let (key, bytes) = row?;
         if let Key::Contact(_, _, peer) = Key::decode(Column::State, &key)? {
             contacts.push(Contact {

@@ -33,7 +33,7 @@
 //! mistaken for an older one and dropped; the next one covers it. State that spans two shards is
 //! reconciled afterward ([`reconcile`]).
 
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::storage::{Applied, GroupRow, OutboxHead, User};
 
 use super::seq_gaps::Leap;
@@ -53,11 +53,11 @@ pub(crate) fn renumber_batch(
     leap: Leap,
     after: Option<&str>,
 ) -> Result<Option<String>, Error> {
-    let home = txn.home();
+    let prefix = txn.prefix();
     if after.is_none() {
         renumber_shard(txn, shards, leap)?;
     }
-    let rows = txn.scan(keys::users(home, after)).take(STEP_USERS_MAX);
+    let rows = txn.scan(keys::users(prefix, after)).take(STEP_USERS_MAX);
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
     let is_full = rows.len() == STEP_USERS_MAX;
     let mut last = None;
@@ -68,7 +68,7 @@ pub(crate) fn renumber_batch(
         let mut user: User = value::decode("user", &key, row)?;
         seq_gaps::apply_leap(&mut user, leap);
         txn.put_user(name, user);
-        let group = Key::Group(home, name);
+        let group = Key::Group(prefix, name);
         if let Some(mut row) = txn.row::<GroupRow>(&group)? {
             row.next_member += leap.distance;
             txn.put_row(&group, &row);
@@ -80,8 +80,8 @@ pub(crate) fn renumber_batch(
 
 /// Advances the shard-wide counters.
 fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Error> {
-    let (home, distance) = (txn.home(), leap.distance);
-    let key = Key::Applied(home);
+    let (prefix, distance) = (txn.prefix(), leap.distance);
+    let key = Key::Applied(prefix);
     let mut applied: Applied = txn.hot(&key)?.unwrap_or_default();
     applied.skipped_numbers += distance;
     applied.skipped_devices = applied
@@ -93,7 +93,7 @@ fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Erro
     txn.put_hot(&key, applied);
     let outboxes = (0..shards).map(ShardId);
     for outbox in outboxes.flat_map(|shard| [shard, shard.copy_outbox()]) {
-        let key = Key::OutboxHead(home, outbox);
+        let key = Key::OutboxHead(prefix, outbox);
         let mut head: OutboxHead = txn.hot(&key)?.unwrap_or_default();
         head.next_number = head.next_number.max(1) + distance;
         if head.rows == 0 {

@@ -20,15 +20,17 @@ pub const DROPPED_SEQ: u64 = (1 << 53) - 1;
 /// represent only seqs below 2^53 exactly, and device numbers must fit in 32 bits.
 pub const SKIPPED_MAX: u64 = 1 << 51;
 
-/// Minimum distance of a restore. It exceeds what the old cluster's first recoveries skip.
+/// Minimum leap distance for a restore. It exceeds the distance that the old cluster skips in its
+/// first few recoveries.
 const RESTORE_DISTANCE_MIN: u64 = 1 << 36;
 
 /// Size of the interval from which a restore picks its distance.
 const RESTORE_DISTANCE_SPAN: u64 = 1 << 42;
 
-/// Number of seqs at each end of a skipped range that belong to this queue's history. The first
-/// ones continue the entries before the range; a device that was further ahead receives those
-/// entries again. The last one is the cursor of a device that was notified of the gap.
+/// Number of seqs at each end of a skipped range that count as part of this queue's history. The
+/// seqs at the start follow on from the entries before the range; a device whose cursor was further
+/// ahead receives those entries again. The last seq of the range is the cursor of a device that was
+/// notified of the gap.
 const MARGIN_SEQS: u64 = 1 << 20;
 
 /// Maximum number of skipped ranges per user. Beyond it, two adjacent ranges are merged or the
@@ -46,7 +48,7 @@ pub struct Leap {
 
 impl Leap {
     /// Returns the leap for a shard with `prior_recoveries` recorded recoveries. Each leap is
-    /// longer than the previous one, because the surviving replica may predate that leap.
+    /// longer than the previous one, because the surviving replica may predate the previous leap.
     #[must_use]
     pub fn recovery(prior_recoveries: usize) -> Self {
         Self {
@@ -106,8 +108,9 @@ pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
 /// Returns whether `seq` was assigned after a leap that this queue did not make, for example in
 /// another restore of the same backup.
 ///
-/// Such a seq does not show where the two histories diverged, so it must not acknowledge anything.
-/// `lost` is `User.lost`, and `newest_seq` is the last seq that the queue assigned or skipped.
+/// A foreign seq does not show where the two histories diverged, so it must not acknowledge
+/// anything. `lost` is `User.lost`, and `newest_seq` is the last seq that the queue assigned or
+/// skipped.
 #[must_use]
 pub fn is_foreign(lost: &[Range], newest_seq: u64, seq: u64) -> bool {
     let is_inside =
@@ -115,7 +118,7 @@ pub fn is_foreign(lost: &[Range], newest_seq: u64, seq: u64) -> bool {
     seq >= newest_seq + LEAP_DISTANCE_MIN / 2 || lost.iter().any(is_inside)
 }
 
-/// Whether a message ref was lost, meaning that it has no message and never will.
+/// Whether a message ref was lost, meaning that it does not refer to any message and never will.
 pub(crate) fn is_lost(user: &User, message_ref: Cursor) -> bool {
     let is_skipped = |range: &Range| (range.first..=range.last).contains(&message_ref.seq);
     if message_ref.incarnation == user.incarnation {
@@ -123,7 +126,7 @@ pub(crate) fn is_lost(user: &User, message_ref: Cursor) -> bool {
             && message_ref.seq >= user.next_seq + LEAP_DISTANCE_MIN / 2;
         is_beyond || user.lost.iter().any(is_skipped)
     } else {
-        // The account was recreated after the surviving state.
+        // The account was recreated in the part of the history that was lost.
         message_ref.incarnation > user.incarnation
     }
 }

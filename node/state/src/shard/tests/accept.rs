@@ -4,7 +4,7 @@ use roost_proto::storage::command::Command;
 use roost_proto::storage::{LookUp, Send, SendItem, SweepIds, outcome};
 use roost_proto::v1::{Code, Cursor, Status};
 
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 #[test]
 fn duplicate_id_returns_current_status() {
@@ -230,9 +230,9 @@ fn rejects_retry_after_dedup_window() {
     assert_eq!(shard.seqs("bob"), [1]);
 }
 
-/// Most nodes' clocks were a day ahead for a while. Shard time still is, but clients are given the
-/// correct time again. A client that still uses the wrong time is rejected with `CLOCK_AHEAD`, and
-/// ids are retained for a full window in client time.
+/// The clocks of most nodes were a day ahead for a while. Shard time is still ahead, but clients
+/// are given the correct time again. A client that still uses the wrong time is rejected with
+/// `CLOCK_AHEAD`, and ids are retained for a full window in client time.
 #[test]
 fn id_age_uses_time_reported_to_clients() {
     let mut shard = Shard::new();
@@ -435,7 +435,8 @@ fn restricted_user_can_message_only_known_recipients() {
         shard.send_one("alice", "bob", item(1)),
         Ok(Status::Accepted)
     );
-    // Regression: any final response, which is free, marked its recipient as known.
+    // Regression: any final response used to mark its recipient as known, without charging for a
+    // lookup.
     let mut too_large = item(1);
     too_large.set_rejection(Code::TooLarge);
     assert_eq!(
@@ -475,7 +476,7 @@ fn charge_lookup(shard: &mut Shard, peers: std::ops::Range<u64>, has_happened: b
     }
 }
 
-/// A user can look up 2,100 users in a burst and 100 per hour, and is charged once per user.
+/// A user can look up 2,100 peers in a burst and 100 per hour, and is charged once per peer.
 #[test]
 fn lookups_are_rate_limited() {
     const HOUR_MS: u64 = 3_600_000;

@@ -7,7 +7,7 @@ use roost_proto::storage::*;
 use roost_proto::v1::{Code, GroupRole, Status};
 
 use crate::shard::TOKEN_LIFE_MAX_MS;
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 const ANN: &str = "user.ann";
 const TEAM: &str = "group.app.team";
@@ -59,7 +59,7 @@ fn webhook_jobs(shard: &Shard) -> Vec<(JobId, u32)> {
         .due_jobs(u64::MAX, None, 99)
         .unwrap()
         .into_iter();
-    let calls = jobs.filter(|(_, it)| matches!(it.job, Some(job::Job::CallWebhook(_))));
+    let calls = jobs.filter(|(_, row)| matches!(row.job, Some(job::Job::CallWebhook(_))));
     calls.map(|(id, job)| (id, job.failures)).collect()
 }
 
@@ -123,7 +123,10 @@ fn login_at_device_limit_replaces_oldest_device() {
         assert_eq!(log_in(&mut shard, number, number), Ok(number.into()));
     }
     let devices = shard.user(ANN).devices.into_iter();
-    assert_eq!(devices.map(|it| it.device).collect::<Vec<_>>(), [2, 3]);
+    assert_eq!(
+        devices.map(|device| device.device).collect::<Vec<_>>(),
+        [2, 3]
+    );
 }
 
 #[test]
@@ -148,7 +151,7 @@ fn only_service_accounts_manage_app_groups() {
     let (_, members) = shard.reader().group(TEAM).unwrap();
     let members: Vec<_> = members
         .iter()
-        .map(|(_, it)| (&it.user[..], it.role()))
+        .map(|(_, row)| (&row.user[..], row.role()))
         .collect();
     let member = GroupRole::Member;
     assert_eq!(members, [("alice", member), ("bob", member)]);
@@ -157,8 +160,8 @@ fn only_service_accounts_manage_app_groups() {
     assert_eq!(shard.execute(by_alice), Err(Code::Forbidden));
 }
 
-/// A message that arrives at any point during a call triggers a call, and no job remains once the
-/// queue is empty.
+/// A message that arrives at any point during a webhook call triggers another call, and no job
+/// remains once the queue is empty.
 #[test]
 fn webhook_has_one_job_while_entries_are_pending() {
     let mut shard = Shard::new();

@@ -7,7 +7,7 @@ use roost_proto::storage::command::Command;
 use roost_proto::storage::{SetBlocked, SetContact, SetProfile, Subscribe};
 use roost_proto::v1::{Code, Contact, Notice, Status, Subscription, notice};
 
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 const ACTIONS: [Subscription; 4] = [
     Subscription::Subscribe,
@@ -46,9 +46,9 @@ fn notices_to_bob(shard: &Shard) -> Vec<Subscription> {
     let notices = slice.entries.into_iter().map(|(_, entry)| {
         let notice = Notice::decode(entry.envelope.unwrap().body).unwrap();
         match notice.notice.unwrap() {
-            notice::Notice::ContactChanged(changed) => {
-                assert_eq!(changed.contact.as_ref().unwrap().user, "alice");
-                changed.action()
+            notice::Notice::ContactChanged(change) => {
+                assert_eq!(change.contact.as_ref().unwrap().user, "alice");
+                change.action()
             }
             other => panic!("{other:?}"),
         }
@@ -70,19 +70,19 @@ fn users_subscribe_to_each_other() {
             shard.relay_outbox();
         }
     }
-    let mutual = Contact {
+    let mutual_contact = Contact {
         is_subscribed: true,
         is_subscriber: true,
         is_listed: true,
         ..Contact::default()
     };
-    let named = Contact {
+    let named_entry = Contact {
         name: "my bob".into(),
         groups: vec!["friends".into()],
-        ..mutual.clone()
+        ..mutual_contact.clone()
     };
-    assert_eq!(contact(&shard, "alice", "bob"), named);
-    assert_eq!(contact(&shard, "bob", "alice"), mutual);
+    assert_eq!(contact(&shard, "alice", "bob"), named_entry);
+    assert_eq!(contact(&shard, "bob", "alice"), mutual_contact);
     let unspecified = Subscription::Unspecified;
     assert_eq!(
         notices_to_bob(&shard),
@@ -147,8 +147,8 @@ fn blocked_user_cannot_subscribe() {
     assert_eq!(shard.reader().contacts("bob").unwrap(), []);
     assert_eq!(shard.reader().contact("bob", "alice").unwrap(), None);
     for peer in ["bob", "", "with\0nul"] {
-        let rejected = shard.execute(subscription("bob", peer, Subscription::Subscribe));
-        assert_eq!(rejected, Err(Code::Invalid), "{peer:?}");
+        let result = shard.execute(subscription("bob", peer, Subscription::Subscribe));
+        assert_eq!(result, Err(Code::Invalid), "{peer:?}");
     }
 }
 
@@ -177,11 +177,11 @@ fn notices_from_others_leave_space_for_messages() {
 #[test]
 fn sets_and_clears_profile() {
     let mut shard = Shard::new();
-    let named = Profile {
+    let named_entry = Profile {
         name: "Bob".into(),
         ..Profile::default()
     };
-    for profile in [named, Profile::default()] {
+    for profile in [named_entry, Profile::default()] {
         let set = SetProfile {
             user: "bob".into(),
             by_device: 1,

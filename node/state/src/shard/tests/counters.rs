@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use roost_base::types::{ShardId, UserHash};
+use roost_base::ids::{ShardId, UserHash};
 use roost_proto::storage::*;
 use roost_proto::v1::Contact;
 
@@ -13,7 +13,7 @@ use crate::shard::queue::entries;
 use crate::shard::{Machine as _, Txn};
 use crate::storage::keys::{self, Key};
 use crate::storage::{Batch as Writes, Column, Read as _, Store as _, value};
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 /// Totals that are either computed from the rows or read from the counters.
 #[derive(Debug, Default, PartialEq)]
@@ -39,7 +39,8 @@ struct Totals {
     outbox: BTreeMap<ShardId, u64>,
 }
 
-/// Scans all rows. Returns the actual totals and the recorded ones.
+/// Scans all rows. Returns the totals computed from the rows and the totals recorded in the
+/// counters.
 fn compute_totals(shard: &Shard) -> (Totals, Totals) {
     let (mut actual, mut recorded) = (Totals::default(), Totals::default());
     for (key, row) in shard.rows() {
@@ -58,17 +59,17 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
                 recorded.read_marks.insert(name.into(), user.read_marks);
                 recorded.blocked.insert(name.into(), user.blocked);
             }
-            Key::AccountRow(_, name) => {
-                let row = decode!(AccountRow);
+            Key::AccountSettings(_, name) => {
+                let row = decode!(AccountSettings);
                 recorded.contacts.insert(name.into(), row.contacts);
                 recorded
                     .subscription_requests
                     .insert(name.into(), row.subscription_requests);
                 recorded.groups.insert(name.into(), row.groups);
-                let of_strangers = row.groups_of_strangers;
+                let stranger_groups = row.groups_of_strangers;
                 recorded
                     .groups_of_strangers
-                    .insert(name.into(), of_strangers);
+                    .insert(name.into(), stranger_groups);
                 recorded.topics.insert(name.into(), row.topics);
                 let bytes = row.published_bytes;
                 recorded.published_bytes.insert(name.into(), bytes);
@@ -102,8 +103,8 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
             Key::Membership(_, name, _) => {
                 let row = decode!(MembershipRow);
                 *actual.groups.entry(name.into()).or_default() += 1;
-                let of_strangers = actual.groups_of_strangers.entry(name.into());
-                *of_strangers.or_default() += u32::from(row.is_by_stranger);
+                let stranger_groups = actual.groups_of_strangers.entry(name.into());
+                *stranger_groups.or_default() += u32::from(row.is_by_stranger);
                 if let Ok(inviter) = <[u8; 16]>::try_from(&row.by[..]) {
                     let inviter = (name.into(), UserHash(inviter));
                     *actual.inviters.entry(inviter).or_default() += 1;
@@ -174,7 +175,7 @@ proptest! {
         let log = command_generator::generate_log(&bytes, 150);
         let mut rest = &log[..];
         while let Some(batch) = command_generator::next_batch(&mut rest, 4) {
-            let mut txn = Txn::new(&shard.store, HOME);
+            let mut txn = Txn::new(&shard.store, STATE_PREFIX);
             shard.machine.apply(&mut txn, &batch).unwrap();
             shard.store.write(Writes(txn.into_ops())).unwrap();
         }
@@ -182,7 +183,7 @@ proptest! {
         prop_assert_eq!(actual, recorded);
         for name in command_generator::USERS {
             if shard.reader().user(name).unwrap().is_none() {
-                let rows = keys::rows_of_user(HOME, name).map(|range| shard.store.scan(Column::State, range));
+                let rows = keys::rows_of_user(STATE_PREFIX, name).map(|range| shard.store.scan(Column::State, range));
                 prop_assert_eq!(rows.into_iter().flatten().count(), 0, "{}", name);
             }
         }

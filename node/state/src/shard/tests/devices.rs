@@ -9,7 +9,7 @@ use roost_proto::v1::{Code, Kind, Notice, Status, notice};
 use crate::shard::LINK_TTL_MS;
 use crate::storage::Column;
 use crate::storage::keys::Key;
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 fn create_link(by_device: u32, code: &'static str) -> Command {
     Command::CreateLink(CreateLink {
@@ -85,15 +85,15 @@ fn link_code_adds_one_device_and_notifies_others() {
     );
     assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
     let before = shard.rows();
-    let rejected = Err(Code::WrongPin);
-    assert_eq!(add_device(&mut shard, link("laptop", "other")), rejected);
+    let rejection = Err(Code::WrongPin);
+    assert_eq!(add_device(&mut shard, link("laptop", "other")), rejection);
     let unknown_user = AddDevice {
         user: "nobody".into(),
         ..link("laptop", "code")
     };
-    assert_eq!(add_device(&mut shard, unknown_user), rejected);
+    assert_eq!(add_device(&mut shard, unknown_user), rejection);
     shard.now_ms += LINK_TTL_MS;
-    assert_eq!(add_device(&mut shard, link("laptop", "code")), rejected);
+    assert_eq!(add_device(&mut shard, link("laptop", "code")), rejection);
     assert_eq!(shard.rows().len(), before.len());
 
     assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
@@ -103,7 +103,7 @@ fn link_code_adds_one_device_and_notifies_others() {
         Ok(3),
         "again"
     );
-    assert_eq!(add_device(&mut shard, link("tablet", "code")), rejected);
+    assert_eq!(add_device(&mut shard, link("tablet", "code")), rejection);
     assert_eq!(notices(&shard), [(1, "added", "laptop".to_owned())]);
     assert_eq!(
         shard.user("bob").devices[2].cursor_seq,
@@ -123,7 +123,8 @@ fn removing_device_revokes_link_code() {
     assert_eq!(result, Err(Code::WrongPin));
 }
 
-/// A notice that an older device has not read yet delays no receipts and generates none.
+/// A notice generates no receipts, and does not delay the receipts of later messages while an older
+/// device has not read it.
 #[test]
 fn notice_neither_gets_nor_delays_receipts() {
     let mut shard = Shard::new();
@@ -220,8 +221,8 @@ fn removes_idle_devices_except_last_one() {
     shard.add("bob", "laptop");
     shard.add("bob", "tv");
     let run = |shard: &mut Shard| {
-        let due = shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
-        let jobs: Vec<_> = due.into_iter().map(|(id, _)| id).collect();
+        let due_jobs = shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
+        let jobs: Vec<_> = due_jobs.into_iter().map(|(id, _)| id).collect();
         let count = jobs.len();
         assert_eq!(shard.execute(Command::RunJob(RunJob { jobs })), Ok(false));
         count
@@ -242,9 +243,9 @@ fn removes_idle_devices_except_last_one() {
     );
     assert_eq!(shard.effects.closed_sessions.len(), 2);
     // The remaining device receives the notices.
-    let removed = ["phone", "tv"].map(str::to_owned);
-    let notified: Vec<_> = notices(&shard).into_iter().map(|notice| notice.2).collect();
-    assert_eq!(notified, removed);
+    let removed_names = ["phone", "tv"].map(str::to_owned);
+    let notified_names: Vec<_> = notices(&shard).into_iter().map(|notice| notice.2).collect();
+    assert_eq!(notified_names, removed_names);
     shard.now_ms += 1000 * DAY_MS;
     assert_eq!(run(&mut shard), 0, "a single device needs no job");
 }

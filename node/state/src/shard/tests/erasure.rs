@@ -6,8 +6,8 @@ use roost_proto::v1::Code;
 
 use crate::storage::keys::Key;
 use crate::storage::{Column, value};
-use crate::testing::erasure::{ANN, contains_ann, fetch_remaining, remove_ann};
-use crate::testing::harness::*;
+use crate::testing::erasure_fixture::{ANN, contains_ann, fetch_remaining, remove_ann};
+use crate::testing::shard_fixture::*;
 
 /// After the removal, Ann's id appears only in the messages and receipts that Bob has not fetched.
 /// Searches all keys and values before and after Bob fetches them.
@@ -31,9 +31,9 @@ fn erased_user_appears_only_in_undelivered_items() {
     fetch_remaining(&mut shard);
     assert_eq!(rows_with_ann(&shard), [""; 0]);
 
-    let key = Key::FormerAccount(HOME, shard.machine.secret.user_hash(ANN));
-    let former = || value::get::<FormerAccount>(&shard.store, &key).unwrap();
-    let former_account = former().unwrap();
+    let key = Key::FormerAccount(STATE_PREFIX, shard.machine.secret.user_hash(ANN));
+    let load_former_account = || value::get::<FormerAccount>(&shard.store, &key).unwrap();
+    let former_account = load_former_account().unwrap();
     assert_eq!(
         (former_account.incarnation, former_account.next_device),
         (1, 2)
@@ -41,8 +41,8 @@ fn erased_user_appears_only_in_undelivered_items() {
     assert!(former_account.next_revision > 1);
 }
 
-/// A removal that takes several steps has the same result, and a recreated account continues from
-/// the previous account's numbers. A full outbox delays the removal's receipts.
+/// A removal that takes several steps also ends in erasure, and a recreated account continues the
+/// previous account's numbering. A full outbox delays the removal's receipts.
 #[test]
 fn multi_step_removal_ends_in_erasure() {
     let mut shard = Shard::new();
@@ -62,7 +62,7 @@ fn multi_step_removal_ends_in_erasure() {
     shard.add("bob", "phone");
     let bob = shard.user("bob");
     assert_eq!((bob.incarnation, bob.devices[0].device), (2, 2));
-    let key = Key::FormerAccount(HOME, shard.machine.secret.user_hash("bob"));
+    let key = Key::FormerAccount(STATE_PREFIX, shard.machine.secret.user_hash("bob"));
     assert_eq!(
         value::get::<FormerAccount>(&shard.store, &key).unwrap(),
         None

@@ -3,7 +3,7 @@
 use roost_proto::storage::SendItem;
 use roost_proto::v1::{Code, Range, Status};
 
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 /// Returns a shard with a queue limit of 100 entries and an additional sender.
 fn small_shard() -> Shard {
@@ -15,30 +15,33 @@ fn small_shard() -> Shard {
 
 /// Sends messages until one is rejected. Returns its position and the error code.
 fn flood(shard: &mut Shard, from: &str, first: u64) -> (u64, Code) {
-    let sent = (first..first + 1000).map(|n| (n, shard.send_one(from, "bob", item(n))));
-    let mut rejected = sent.filter_map(|(n, response)| Some((n, response.err()?)));
-    rejected.next().unwrap()
+    let responses = (first..first + 1000).map(|n| (n, shard.send_one(from, "bob", item(n))));
+    let mut rejections = responses.filter_map(|(n, response)| Some((n, response.err()?)));
+    rejections.next().unwrap()
 }
 
 /// Regression test: one sender filled a queue, and messages of all other senders were rejected.
 #[test]
 fn one_sender_cannot_fill_queue() {
     let mut shard = small_shard();
-    let (rejected, code) = flood(&mut shard, "alice", 1);
+    let (rejected_position, code) = flood(&mut shard, "alice", 1);
     assert_eq!(code, Code::SenderQuota);
-    assert!((50..60).contains(&rejected), "{rejected}");
+    assert!((50..60).contains(&rejected_position), "{rejected_position}");
     assert_eq!(
         shard.send_one("carol", "bob", item(1)),
         Ok(Status::Accepted)
     );
     // The rejection is final and consumes its position. Acks from the recipient free up space.
     assert_eq!(
-        shard.send_one("alice", "bob", item(rejected)),
+        shard.send_one("alice", "bob", item(rejected_position)),
         Err(Code::SenderQuota)
     );
-    assert_eq!(shard.ack("bob", 1, rejected), Ok((rejected, false)));
     assert_eq!(
-        shard.send_one("alice", "bob", item(rejected + 1)),
+        shard.ack("bob", 1, rejected_position),
+        Ok((rejected_position, false))
+    );
+    assert_eq!(
+        shard.send_one("alice", "bob", item(rejected_position + 1)),
         Ok(Status::Accepted)
     );
 }
@@ -62,17 +65,17 @@ fn extra_devices_do_not_increase_share() {
 fn share_also_limits_bytes() {
     let mut shard = small_shard();
     shard.limits.queue_bytes_max = 10_000;
-    let large = |position| SendItem {
+    let large_item = |position| SendItem {
         body: vec![7; 900].into(),
         ..item(position)
     };
-    let mut accepted = 0;
-    while shard.send_one("alice", "bob", large(accepted + 1)) == Ok(Status::Accepted) {
-        accepted += 1;
+    let mut accepted_count = 0;
+    while shard.send_one("alice", "bob", large_item(accepted_count + 1)) == Ok(Status::Accepted) {
+        accepted_count += 1;
     }
-    assert!((4..7).contains(&accepted), "{accepted}");
+    assert!((4..7).contains(&accepted_count), "{accepted_count}");
     assert_eq!(
-        shard.send_one("carol", "bob", large(1)),
+        shard.send_one("carol", "bob", large_item(1)),
         Ok(Status::Accepted)
     );
 }

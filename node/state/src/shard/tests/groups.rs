@@ -1,7 +1,7 @@
 //! Groups: delivery, ordering and permissions.
 
 use prost::Message as _;
-use roost_base::types::ShardId;
+use roost_base::ids::ShardId;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
@@ -18,7 +18,7 @@ use crate::shard::groups::management::NAMES_MAX;
 use crate::shard::to_group_member;
 use crate::storage::keys::Key;
 use crate::storage::{Batch as Writes, Column, Store as _, value};
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 /// Returns a shard on which Alice has created a group with Bob and Carol. Dave has an account but
 /// is not a member.
@@ -40,11 +40,11 @@ fn change(by: &str, add: &[&str], remove: &[&str]) -> Command {
 }
 
 fn change_by(by: &str, is_create: bool, name: &str, add: &[&str], remove: &[&str]) -> Command {
-    let owned = |users: &[&str]| users.iter().map(ToString::to_string).collect();
+    let to_strings = |users: &[&str]| users.iter().map(ToString::to_string).collect();
     let edit = GroupEdit {
         name: name.into(),
-        add: owned(add),
-        remove: owned(remove),
+        add: to_strings(add),
+        remove: to_strings(remove),
         ..GroupEdit::default()
     };
     let action = if is_create {
@@ -88,17 +88,24 @@ fn queue(shard: &Shard, user: &str) -> Vec<Envelope> {
 /// Returns the id, sender and group seq of each group message in a user's queue.
 fn messages(shard: &Shard, user: &str) -> Vec<(String, String, u64)> {
     let queue = queue(shard, user).into_iter();
-    let messages = queue.filter(|it| it.group == GROUP && it.kind() != Kind::Notice);
+    let messages =
+        queue.filter(|envelope| envelope.group == GROUP && envelope.kind() != Kind::Notice);
     messages
-        .map(|it| (it.id, it.from, it.message_ref.unwrap().seq))
+        .map(|envelope| {
+            (
+                envelope.id,
+                envelope.from,
+                envelope.message_ref.unwrap().seq,
+            )
+        })
         .collect()
 }
 
 fn notices(shard: &Shard, user: &str) -> Vec<notice::Notice> {
     let notices = queue(shard, user).into_iter();
-    let notices = notices.filter(|it| it.kind() == Kind::Notice);
+    let notices = notices.filter(|envelope| envelope.kind() == Kind::Notice);
     notices
-        .map(|it| Notice::decode(it.body).unwrap().notice.unwrap())
+        .map(|envelope| Notice::decode(envelope.body).unwrap().notice.unwrap())
         .collect()
 }
 
@@ -137,13 +144,13 @@ fn other_members_receive_each_message_once_in_order() {
 }
 
 fn group_notice(added: &[&str], removed: &[&str]) -> notice::Notice {
-    let owned = |users: &[&str]| users.iter().map(ToString::to_string).collect();
+    let to_strings = |users: &[&str]| users.iter().map(ToString::to_string).collect();
     notice::Notice::GroupChanged(GroupNotice {
         group: GROUP.into(),
         name: "Friends".into(),
         by: "alice".into(),
-        added: owned(added),
-        removed: owned(removed),
+        added: to_strings(added),
+        removed: to_strings(removed),
         ..GroupNotice::default()
     })
 }
@@ -153,11 +160,11 @@ fn changes_notify_members_and_update_memberships() {
     let mut shard = shard();
     let membership = (GROUP.to_owned(), "Friends".to_owned());
     for user in ["alice", "bob", "carol"] {
-        let received = [
+        let expected_notices = [
             group_notice(&[user], &[]),
             group_notice(&["bob", "carol"], &[]),
         ];
-        assert_eq!(notices(&shard, user), received);
+        assert_eq!(notices(&shard, user), expected_notices);
         assert_eq!(memberships(&shard, user), std::slice::from_ref(&membership));
     }
     assert_eq!(
@@ -169,8 +176,8 @@ fn changes_notify_members_and_update_memberships() {
     assert_eq!(memberships(&shard, "dave"), [membership]);
     assert_eq!(notices(&shard, "dave"), [group_notice(&["dave"], &[])]);
     assert_eq!(notices(&shard, "bob")[2..], [group_notice(&[], &["bob"])]);
-    let received = [group_notice(&[], &["bob"]), group_notice(&["dave"], &[])];
-    assert_eq!(notices(&shard, "carol")[2..], received);
+    let expected_notices = [group_notice(&[], &["bob"]), group_notice(&["dave"], &[])];
+    assert_eq!(notices(&shard, "carol")[2..], expected_notices);
     assert_eq!(shard.send_one("bob", GROUP, item(1)), Err(Code::NotFound));
     assert_eq!(shard.send_one("dave", GROUP, item(1)), Ok(Status::Accepted));
     shard.relay_outbox();
@@ -249,18 +256,18 @@ fn joins_are_announced_despite_unresponsive_shard() {
     assert!(is_notified(&shard));
 }
 
-/// The last owner may leave, and the oldest administrator or member then takes over. An empty group
-/// is erased.
+/// The last owner may leave; the longest-serving administrator or member then becomes the owner. An
+/// empty group is erased.
 #[test]
 fn roles_restrict_changes_but_anyone_may_leave() {
     let mut shard = shard();
-    for rejected in [
+    for forbidden_change in [
         change("bob", &["dave"], &[]),
         change("bob", &[], &["carol"]),
         change_by("bob", false, "Bob's", &[], &["bob"]),
         set_role("bob", "bob", GroupRole::Admin),
     ] {
-        assert_eq!(shard.execute(rejected), Err(Code::Forbidden));
+        assert_eq!(shard.execute(forbidden_change), Err(Code::Forbidden));
     }
     assert_eq!(
         shard.execute(set_role("alice", "carol", GroupRole::Admin)),
@@ -268,11 +275,11 @@ fn roles_restrict_changes_but_anyone_may_leave() {
     );
     assert_eq!(shard.execute(change("carol", &["dave"], &[])), Ok(false));
     assert_eq!(shard.execute(change("carol", &[], &["dave"])), Ok(false));
-    for rejected in [
+    for forbidden_change in [
         change("carol", &[], &["alice"]),
         set_role("carol", "bob", GroupRole::Admin),
     ] {
-        assert_eq!(shard.execute(rejected), Err(Code::Forbidden));
+        assert_eq!(shard.execute(forbidden_change), Err(Code::Forbidden));
     }
     let stranger = change("dave", &["dave"], &[]);
     assert_eq!(shard.execute(stranger), Err(Code::NotFound));
@@ -316,8 +323,8 @@ fn invite_code_is_valid_until_member_is_removed() {
     assert_eq!(shard.execute(rejoin), Err(Code::NotFound));
 }
 
-/// A recreated account may belong to someone else, so the group removes the old one and notifies
-/// its members.
+/// A recreated account may belong to someone else, so the group removes the erased account and
+/// notifies the remaining members.
 #[test]
 fn erased_account_leaves_its_groups() {
     let mut shard = shard();
@@ -382,8 +389,8 @@ fn only_admins_can_post_in_read_only_group() {
 /// Returns a sender's receipts for their group messages as (status, first seq, last seq).
 fn group_receipts(shard: &Shard, user: &str) -> Vec<(Status, u64, u64)> {
     let receipts = shard.receipts(user).into_iter();
-    let of_group = receipts.filter(|receipt| receipt.peer == GROUP);
-    let ranges = of_group.flat_map(|receipt: Receipt| {
+    let from_group = receipts.filter(|receipt| receipt.peer == GROUP);
+    let ranges = from_group.flat_map(|receipt: Receipt| {
         let status = receipt.status();
         let seq_ranges = receipt.ranges.into_iter();
         seq_ranges.map(move |range| (status, range.first, range.last))
@@ -496,11 +503,14 @@ fn full_queue_retains_undelivered_group_messages() {
 #[test]
 fn group_message_expires_after_ttl() {
     let mut shard = shard();
-    let short = SendItem {
+    let short_lived_item = SendItem {
         ttl_ms: TTL_MS / 2,
         ..item(1)
     };
-    assert_eq!(shard.send_one("alice", GROUP, short), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("alice", GROUP, short_lived_item),
+        Ok(Status::Accepted)
+    );
     assert_eq!(
         shard.send_one("alice", GROUP, item(2)),
         Ok(Status::Accepted)
@@ -516,7 +526,8 @@ fn group_message_expires_after_ttl() {
     assert_eq!(group_receipts(&shard, "alice"), [(Status::Delivered, 4, 4)]);
 }
 
-/// Found by fuzzing: such a group was erased immediately and then recreated by a retried command.
+/// Found by fuzzing: a group created without an owner was erased immediately and then recreated by
+/// a retried command.
 #[test]
 fn rejects_creating_group_without_owner() {
     let mut shard = Shard::new();
@@ -529,30 +540,31 @@ fn rejects_creating_group_without_owner() {
 #[test]
 fn enforces_member_limit() {
     let mut shard = shard();
-    let many: Vec<_> = (0..=NAMES_MAX).map(|n| format!("user{n}")).collect();
-    let many: Vec<_> = many.iter().map(String::as_str).collect();
+    let users: Vec<_> = (0..=NAMES_MAX).map(|n| format!("user{n}")).collect();
+    let users: Vec<_> = users.iter().map(String::as_str).collect();
     assert_eq!(
-        shard.execute(change("alice", &many, &[])),
+        shard.execute(change("alice", &users, &[])),
         Err(Code::Invalid)
     );
     assert_eq!(
-        shard.execute(change("alice", &many[1..], &[])),
+        shard.execute(change("alice", &users[1..], &[])),
         Err(Code::QueueFull)
     );
-    assert_eq!(shard.execute(change("alice", &many[4..], &[])), Ok(false));
+    assert_eq!(shard.execute(change("alice", &users[4..], &[])), Ok(false));
     assert_eq!(members(&shard).len(), MEMBERS_MAX);
 }
 
-/// An unreachable shard never prevents members from leaving or being removed, and is notified
-/// later. The test forges the outbox head to be full, first for messages and then also for notices.
+/// An unreachable shard never prevents members from leaving or being removed; the shard is notified
+/// later. The test overwrites the outbox head so that the outbox appears full, first for messages
+/// and then also for notices.
 #[test]
 fn removing_and_leaving_succeed_with_full_outbox() {
     let mut shard = shard();
     let fill = |shard: &Shard, rows| {
-        let key = Key::OutboxHead(HOME, ShardId(0).copy_outbox()).encode();
+        let key = Key::OutboxHead(STATE_PREFIX, ShardId(0).copy_outbox()).encode();
         let head: OutboxHead = value::get(
             &shard.store,
-            &Key::OutboxHead(HOME, ShardId(0).copy_outbox()),
+            &Key::OutboxHead(STATE_PREFIX, ShardId(0).copy_outbox()),
         )
         .unwrap()
         .unwrap();
@@ -699,15 +711,15 @@ fn receipts_expire_after_30_days_even_in_idle_group() {
     assert_eq!(jobs, [], "no jobs remain");
 }
 
-/// Every command reports its fan-out to the members, so that its sender is charged for it.
+/// Every command reports the size of its fan-out, so that the sender can be charged for it.
 #[test]
 fn reported_fan_out_covers_entries_and_bytes_written() {
     let mut shard = shard();
-    let many: Vec<_> = (0..200).map(|n| format!("user{n}")).collect();
-    for user in &many {
+    let users: Vec<_> = (0..200).map(|n| format!("user{n}")).collect();
+    for user in &users {
         shard.add(user, "phone");
     }
-    let many: Vec<_> = many.iter().map(String::as_str).collect();
+    let users: Vec<_> = users.iter().map(String::as_str).collect();
     let message = Command::Send(roost_proto::storage::Send {
         from: "alice".into(),
         device: 1,
@@ -716,23 +728,23 @@ fn reported_fan_out_covers_entries_and_bytes_written() {
         ..Default::default()
     });
     for command in [
-        change("alice", &many, &[]),
+        change("alice", &users, &[]),
         message,
         change_by("alice", false, "another name", &[], &[]),
-        change("alice", &[], &many[..100]),
+        change("alice", &[], &users[..100]),
         change("bob", &[], &["bob"]),
     ] {
         let before = shard.reader().applied().unwrap();
-        let reported = shard.apply(vec![command]).remove(0).fan_out.unwrap();
+        let fan_out = shard.apply(vec![command]).remove(0).fan_out.unwrap();
         shard.drain_outbox();
         let after = shard.reader().applied().unwrap();
         let entries = after.queued_entries - before.queued_entries;
         let bytes = after.queued_bytes - before.queued_bytes;
         assert!(
-            (entries..2 * entries).contains(&reported.entries),
-            "{entries}: {reported:?}"
+            (entries..2 * entries).contains(&fan_out.entries),
+            "{entries}: {fan_out:?}"
         );
-        assert!(bytes <= reported.bytes, "{bytes}: {reported:?}");
+        assert!(bytes <= fan_out.bytes, "{bytes}: {fan_out:?}");
     }
 }
 

@@ -6,7 +6,7 @@ use roost_proto::storage::{Outcome, Send, SendItem, outcome};
 use roost_proto::v1::Status;
 
 use crate::testing::count_instructions;
-use crate::testing::harness::{Shard, ack, item, send_result};
+use crate::testing::shard_fixture::{Shard, ack, item, send_result};
 
 /// Number of users. Each sends a message to the next user and acknowledges one.
 const USERS: usize = 256;

@@ -2,10 +2,12 @@
 
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command;
-use roost_proto::storage::{AccountRow, ChangeMedia, DeviceName, Media, RunJob, Send, SendItem};
+use roost_proto::storage::{
+    AccountSettings, ChangeMedia, DeviceName, Media, RunJob, Send, SendItem,
+};
 use roost_proto::v1::{Code, Kind, Reference, Relation, Status};
 
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 fn change(id: &str, step: Step) -> Command {
     Command::ChangeMedia(ChangeMedia {
@@ -61,20 +63,20 @@ fn file_expires_after_ttl() {
     assert!(!exists(&shard));
     assert_eq!(shard.execute(complete()), Err(Code::NotFound));
     let account = shard.reader().account("alice").unwrap();
-    assert_eq!(account, AccountRow::default(), "no state remains");
+    assert_eq!(account, AccountSettings::default(), "no state remains");
 }
 
 /// Runs all due jobs, as the leader would.
 fn run_jobs(shard: &mut Shard) {
-    let due = |shard: &Shard| shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
-    while !due(shard).is_empty() {
-        let jobs = due(shard).into_iter().map(|(id, _)| id).collect();
+    let due_jobs = |shard: &Shard| shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
+    while !due_jobs(shard).is_empty() {
+        let jobs = due_jobs(shard).into_iter().map(|(id, _)| id).collect();
         shard.execute(Command::RunJob(RunJob { jobs })).unwrap();
     }
 }
 
-/// Many files expire in bounded steps, and a file added in the meantime is not missed. That file is
-/// added between two steps and sorts before all others.
+/// A large number of files expires in bounded steps. A file that is added between two steps is not
+/// missed, even though it sorts before all other files.
 #[test]
 fn many_files_expire_in_bounded_steps() {
     const FILES: usize = 2_500;
@@ -87,14 +89,14 @@ fn many_files_expire_in_bounded_steps() {
     let (first, _) = shard.reader().due_jobs(shard.now_ms, None, 9).unwrap()[0];
     let jobs = vec![first];
     assert_eq!(shard.execute(Command::RunJob(RunJob { jobs })), Ok(false));
-    let remaining = |shard: &Shard| shard.reader().account("alice").unwrap().media_bytes >> 16;
-    assert_eq!(remaining(&shard), FILES as u64 - 1_024);
+    let file_count = |shard: &Shard| shard.reader().account("alice").unwrap().media_bytes >> 16;
+    assert_eq!(file_count(&shard), FILES as u64 - 1_024);
     assert_eq!(shard.execute(begin("a", 1)), Ok(false));
     run_jobs(&mut shard);
-    assert_eq!(remaining(&shard), 1);
+    assert_eq!(file_count(&shard), 1);
     shard.now_ms += DAY_MS + 10 * 60 * 1000;
     run_jobs(&mut shard);
-    assert_eq!(remaining(&shard), 0);
+    assert_eq!(file_count(&shard), 0);
     assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
 }
 

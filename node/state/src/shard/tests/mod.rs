@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod accept;
+mod acks_and_expiry;
 mod app_users;
 mod contacts;
 mod counters;
@@ -12,13 +13,12 @@ mod eviction;
 mod groups;
 mod instruction_counts;
 mod media;
-mod model;
 mod properties;
 mod pubsub;
 mod push;
-mod queue;
 mod receipts;
 mod redaction;
+mod reference_model;
 mod renumber;
 mod row_cache;
 mod sent_copies;

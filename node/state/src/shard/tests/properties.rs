@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use roost_base::types::{ReplicaId, ShardId};
+use roost_base::ids::{ReplicaId, ShardId};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::*;
 use roost_proto::v1::{Code, Kind, Receipt, Status};
 
-use super::model::{Device, EntryRef, Model};
+use super::reference_model::{Device, EntryRef, Model};
 use crate::shard::{Machine as _, Txn};
-use crate::storage::keys::{Home, Key};
+use crate::storage::keys::{Key, StatePrefix};
 use crate::storage::memory::MemoryStore;
 use crate::storage::{Batch as Writes, Column, Store as _, value};
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 const USERS: [&str; 3] = ["alice", "bob", "carol"];
 const DEVICES: [&str; 4] = ["a", "b", "c", "d"];
@@ -127,8 +127,8 @@ fn op(users: usize, devices: usize) -> impl Strategy<Value = Operation> {
 /// Granularity of time. It is large enough that rounding and postponing expiry have no effect.
 const STEP_MS: u64 = 10_000;
 
-/// Maximum number of `Trim` commands per user until trimming finishes or the outbox is full. Queues
-/// are far shorter than one trim step.
+/// Maximum number of `Trim` commands per user before trimming must have finished or filled the
+/// outbox. The test's queues are far shorter than one trim step.
 const TRIMS_MAX: usize = 4;
 
 /// A shard, its model, the command log, and the receipts that senders received.
@@ -142,11 +142,11 @@ struct Fixture {
     /// State of the stale replica, if there is one.
     stale_replica: Option<StaleReplica>,
     /// State at the start of the log, after a recovery.
-    recovered: Option<MemoryStore>,
+    recovered_store: Option<MemoryStore>,
     /// The message assigned to each ref, including lost messages.
-    assigned: BTreeMap<EntryRef, (String, u32, String)>,
+    assigned_refs: BTreeMap<EntryRef, (String, u32, String)>,
     /// Refs of lost messages.
-    lost: Vec<EntryRef>,
+    lost_refs: Vec<EntryRef>,
 }
 
 type ReceiptStates = BTreeMap<(String, String, u64), ReceiptState>;
@@ -191,9 +191,9 @@ impl Fixture {
             ids: Vec::new(),
             receipts: BTreeMap::new(),
             stale_replica: None,
-            recovered: None,
-            assigned: BTreeMap::new(),
-            lost: Vec::new(),
+            recovered_store: None,
+            assigned_refs: BTreeMap::new(),
+            lost_refs: Vec::new(),
         };
         fixture.model.advance_to(NOON_MS, &fixture.shard.limits);
         for user in 0..2 {
@@ -353,7 +353,7 @@ impl Fixture {
         }
     }
 
-    /// Recovers from the stale replica. Devices then resend the acks that they had already sent.
+    /// Recovers the shard from the stale replica. Devices then resend their earlier acks.
     fn recover(&mut self) {
         let Some(stale_replica) = self.stale_replica.take() else {
             return;
@@ -363,18 +363,21 @@ impl Fixture {
         let lost = std::mem::replace(&mut self.model, stale_replica.model);
         let messages = lost.messages.keys();
         let lost_refs = messages.filter(|entry_ref| !self.model.messages.contains_key(*entry_ref));
-        self.lost.extend(lost_refs.cloned());
+        self.lost_refs.extend(lost_refs.cloned());
         self.receipts = stale_replica.receipts;
         self.shard.recover_from(stale_replica.store);
         self.model.renumber();
         self.model.advance_to(self.shard.now_ms, &self.shard.limits);
-        self.recovered = Some(self.shard.snapshot());
+        self.recovered_store = Some(self.shard.snapshot());
         self.log.clear();
 
         assert!(self.shard.reader().applied().unwrap().next_job >= before.next_job);
         for (outbox, head) in heads {
-            let now = self.shard.reader().outbox_head(outbox).unwrap();
-            assert!(now.next_number >= head.next_number, "outbox {outbox}");
+            let current_head = self.shard.reader().outbox_head(outbox).unwrap();
+            assert!(
+                current_head.next_number >= head.next_number,
+                "outbox {outbox}"
+            );
         }
         for (name, lost) in lost.users.iter().filter(|(_, user)| !user.removed) {
             let Some(user) = self.model.users.get(name).filter(|user| !user.removed) else {
@@ -382,12 +385,12 @@ impl Fixture {
             };
             assert!(user.next_device >= lost.next_device);
             let (incarnation, devices) = (user.incarnation, user.devices.clone());
-            let survived = |device: &&Device| {
+            let is_survivor = |device: &&Device| {
                 devices
                     .iter()
                     .any(|survivor| survivor.device == device.device)
             };
-            for device in lost.devices.iter().filter(survived) {
+            for device in lost.devices.iter().filter(is_survivor) {
                 if lost.incarnation == incarnation {
                     self.ack_up_to(name, device.device, incarnation, device.cursor, None);
                 }
@@ -460,8 +463,8 @@ impl Fixture {
             .iter()
             .any(|device_exists| device_exists.device == device);
         let revision = row.next_revision.saturating_sub(1);
-        let done = self.execute(receipt_ack(user, device, revision));
-        assert_eq!(done.is_ok(), device_exists);
+        let result = self.execute(receipt_ack(user, device, revision));
+        assert_eq!(result.is_ok(), device_exists);
     }
 
     fn add(&mut self, user: &str, device: &str) {
@@ -476,10 +479,10 @@ impl Fixture {
 
     fn expire(&mut self) {
         let now_ms = self.shard.now_ms;
-        let due = self.shard.reader().due_expiries(now_ms, 9).unwrap();
-        let due: Vec<_> = due.iter().map(|user| user.as_str()).collect();
+        let due_users = self.shard.reader().due_expiries(now_ms, 9).unwrap();
+        let due_users: Vec<_> = due_users.iter().map(|user| user.as_str()).collect();
         USERS.iter().for_each(|user| self.model.expire(user));
-        assert_eq!(self.execute(expire(&due)), Ok(()));
+        assert_eq!(self.execute(expire(&due_users)), Ok(()));
     }
 
     fn send(&mut self, from: &str, device: u32, to: &str, specs: &[MessageSpec]) {
@@ -531,7 +534,10 @@ impl Fixture {
             if let Some(entry_ref) = response.message_ref {
                 let entry_ref = (to.to_owned(), entry_ref.incarnation, entry_ref.seq);
                 let message = (from.to_owned(), device, response.id);
-                let first = self.assigned.entry(entry_ref).or_insert(message.clone());
+                let first = self
+                    .assigned_refs
+                    .entry(entry_ref)
+                    .or_insert(message.clone());
                 assert_eq!(*first, message, "message ref assigned twice");
             }
         }
@@ -561,8 +567,11 @@ impl Fixture {
             return;
         };
         assert!(items.is_sorted_by(|a, b| a.0 < b.0));
-        let existing = |to: &str| self.model.users.get(to).is_some_and(|user| !user.removed);
-        let dropped = items.iter().filter(|(_, item)| !existing(&item.to)).count();
+        let has_account = |to: &str| self.model.users.get(to).is_some_and(|user| !user.removed);
+        let dropped = items
+            .iter()
+            .filter(|(_, item)| !has_account(&item.to))
+            .count();
         for (_, item) in &items {
             let receipt = receipt(item.clone());
             record_receipt(&mut self.receipts, &item.to, &receipt);
@@ -570,7 +579,7 @@ impl Fixture {
                 let of_peer = (peer, *incarnation) == (&receipt.peer, receipt.incarnation);
                 of_peer && *seq <= receipt.up_to_seq
             };
-            for (.., seq) in self.lost.iter().filter(is_covered) {
+            for (.., seq) in self.lost_refs.iter().filter(is_covered) {
                 let mut lost = receipt.lost.iter();
                 let is_listed = lost.any(|range| (range.first..=range.last).contains(seq));
                 assert!(is_listed, "lost message {seq} is reported as delivered");
@@ -644,8 +653,11 @@ impl Fixture {
                 .skipped
                 .iter()
                 .map(|range| range.last - range.first + 1);
-            let seen = skipped.sum::<u64>() + queue.len() as u64;
-            assert_eq!((seen, slice.next_seq), (user.next_seq - 1, user.next_seq));
+            let seq_count = skipped.sum::<u64>() + queue.len() as u64;
+            assert_eq!(
+                (seq_count, slice.next_seq),
+                (user.next_seq - 1, user.next_seq)
+            );
             let cursors = |(device, cursor): (u32, u64)| (device, cursor);
             assert_eq!(
                 user.devices
@@ -674,7 +686,7 @@ impl Fixture {
                     let entry: Entry = value::decode("entry", key, row.clone()).unwrap();
                     let user = self.shard.user(name);
                     assert!((user.trimmed_seq + 1..user.next_seq).contains(&seq));
-                    assert!(exists(Key::Expiry(HOME, user.expiry_due_ms, name)));
+                    assert!(exists(Key::Expiry(STATE_PREFIX, user.expiry_due_ms, name)));
                     assert!(
                         user.expiry_due_ms <= entry.expires_ms.max(self.shard.now_ms + STEP_MS)
                     );
@@ -698,11 +710,15 @@ impl Fixture {
                 }
                 Key::OutboxIndex(_, destination, ..) => {
                     let number: Number = value::decode("index", key, row.clone()).unwrap();
-                    assert!(exists(Key::Outbox(HOME, destination, number.number)));
+                    assert!(exists(Key::Outbox(
+                        STATE_PREFIX,
+                        destination,
+                        number.number
+                    )));
                 }
                 Key::ReceiptIndex(_, name, ..) => {
                     let number: Number = value::decode("index", key, row.clone()).unwrap();
-                    assert!(exists(Key::Receipt(HOME, name, number.number)));
+                    assert!(exists(Key::Receipt(STATE_PREFIX, name, number.number)));
                 }
                 Key::Receipt(_, name, _) | Key::ReadMark(_, name, _) => {
                     assert!(!self.shard.user(name).removed);
@@ -735,8 +751,8 @@ impl Fixture {
     }
 }
 
-/// Records a receipt as a client would. Checks that watermarks never regress, and that *expired*
-/// never follows a watermark that covers it.
+/// Records a receipt as a client would. Checks that watermarks never regress, and that an *expired*
+/// receipt never follows a watermark that covers the same seqs.
 fn record_receipt(receipts: &mut ReceiptStates, to: &str, receipt: &Receipt) {
     let key = (to.to_owned(), receipt.peer.clone(), receipt.incarnation);
     let state = receipts.entry(key).or_default();
@@ -759,14 +775,14 @@ fn record_receipt(receipts: &mut ReceiptStates, to: &str, receipt: &Receipt) {
     }
 }
 
-/// Applies a log to a state in batches of the given sizes. Like a follower, it applies three
-/// batches at a time, and it restarts after every three.
-fn replay(log: &[Proposal], sizes: &[usize], mut store: MemoryStore, home: Home) -> u128 {
+/// Applies a log to a store in batches of the given sizes. Like a follower, it applies three
+/// batches per transaction, and it restarts after each transaction.
+fn replay(log: &[Proposal], sizes: &[usize], mut store: MemoryStore, prefix: StatePrefix) -> u128 {
     let shard = Shard::empty();
     let mut sizes = sizes.iter().copied().cycle();
     let mut rest = log;
     while !rest.is_empty() {
-        let mut txn = Txn::new(&store, home);
+        let mut txn = Txn::new(&store, prefix);
         for size in sizes.by_ref().take(3) {
             if let Some(batch) = next_batch(&mut rest, size) {
                 shard.machine.apply(&mut txn, &batch).unwrap();
@@ -776,7 +792,7 @@ fn replay(log: &[Proposal], sizes: &[usize], mut store: MemoryStore, home: Home)
         store.sync().unwrap();
         store = store.crash(0);
     }
-    crate::shard::read::Reader::new(&store, home)
+    crate::shard::read::Reader::new(&store, prefix)
         .digest()
         .unwrap()
 }
@@ -785,12 +801,12 @@ fn replay(log: &[Proposal], sizes: &[usize], mut store: MemoryStore, home: Home)
 fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
     let first = rest.first()?;
     let (time_ms, limits) = (first.time_ms, first.limits);
-    let is_same = |next: &&Proposal| next.time_ms == time_ms && next.limits == limits;
-    let same = rest.iter().take_while(is_same).count();
-    let (now, later) = rest.split_at(same.min(size));
-    *rest = later;
-    let commands = now.iter().map(|next| roost_proto::storage::Command {
-        command: Some(next.command.clone()),
+    let is_same = |proposal: &&Proposal| proposal.time_ms == time_ms && proposal.limits == limits;
+    let run_length = rest.iter().take_while(is_same).count();
+    let (batch, remainder) = rest.split_at(run_length.min(size));
+    *rest = remainder;
+    let commands = batch.iter().map(|proposal| roost_proto::storage::Command {
+        command: Some(proposal.command.clone()),
     });
     Some(Batch {
         time_ms,
@@ -805,8 +821,8 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     /// After every command, the outcome and state match the model. Replicas that apply the same log
-    /// in different batches and under different keys end up with the same rows. A full outbox loses
-    /// nothing, and trimming terminates.
+    /// in different batches and under different key prefixes end up with the same rows. A full
+    /// outbox loses nothing, and trimming terminates.
     #[test]
     fn shard_matches_model(
         ops in prop_oneof![
@@ -823,12 +839,12 @@ proptest! {
         fixture.drain();
         fixture.relay_and_check();
         let digest = fixture.shard.reader().digest().unwrap();
-        let home = Home { replica: ReplicaId(8), generation: 3 };
-        let (first, home) = match fixture.recovered {
-            Some(first) => (first, HOME),
-            None => (MemoryStore::new(), home),
+        let prefix = StatePrefix { replica: ReplicaId(8), generation: 3 };
+        let (first, prefix) = match fixture.recovered_store {
+            Some(first) => (first, STATE_PREFIX),
+            None => (MemoryStore::new(), prefix),
         };
-        prop_assert_eq!(replay(&fixture.log, &sizes, first, home), digest);
+        prop_assert_eq!(replay(&fixture.log, &sizes, first, prefix), digest);
         prop_assert_eq!(fixture.shard.machine.shard, ShardId(0));
     }
 }

@@ -4,7 +4,7 @@ use roost_proto::storage::command::Command;
 use roost_proto::storage::{Access, Publish, Retract, TopicOptions};
 use roost_proto::v1::Code;
 
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 fn publish(topic: &str, item: &str, payload: &str) -> Publish {
     Publish {

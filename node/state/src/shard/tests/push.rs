@@ -1,6 +1,6 @@
 //! Push notifications: which devices get them, how often, and when they are canceled.
 
-use roost_base::types::{DeviceId, UserId};
+use roost_base::ids::{DeviceId, UserId};
 use roost_proto::accounts::PushService;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
@@ -9,7 +9,7 @@ use roost_proto::storage::{
 use roost_proto::v1::{Code, Status};
 
 use crate::shard::is_external;
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -41,8 +41,8 @@ fn send_to_bob(shard: &mut Shard, number: u64, urgent: bool) {
 
 /// Schedules the pushes that the shard requested, as the leader does while Bob is offline.
 fn schedule_pushes(shard: &mut Shard) {
-    let pending = std::mem::take(&mut shard.effects.push_candidates).into_iter();
-    let devices = pending.map(|(user, device)| DeviceName {
+    let candidates = std::mem::take(&mut shard.effects.push_candidates).into_iter();
+    let devices = candidates.map(|(user, device)| DeviceName {
         user: user.to_string(),
         device: device.0,
     });
@@ -96,8 +96,8 @@ fn device_gets_one_push_until_it_reconnects() {
     assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
 }
 
-/// A device whose push was lost eventually gets its messages, while an abandoned phone costs few
-/// pushes.
+/// A device whose push was lost eventually gets its messages, but only a few pushes are wasted on
+/// an abandoned phone.
 #[test]
 fn lost_push_is_resent_with_exponential_backoff() {
     let mut shard = shard();
@@ -110,7 +110,8 @@ fn lost_push_is_resent_with_exponential_backoff() {
         assert_eq!(due_pushes(&shard), []);
         shard.now_ms += 1;
     }
-    // Even now, a request to an unresponsive push service is retried soon.
+    // Even after the backoff has grown, a request to an unresponsive push service is retried
+    // quickly.
     let (id, _) = due_pushes(&shard).remove(0);
     let retry_ms = shard.now_ms + MINUTE_MS;
     finish_job(&mut shard, id, retry_ms, false);
@@ -132,7 +133,8 @@ fn removing_account_cancels_its_pushes() {
     assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
 }
 
-/// Connecting is sufficient, because the message may have expired and left nothing to acknowledge.
+/// Reconnecting re-enables pushes without an ack, because the message may have expired and left
+/// nothing to acknowledge.
 #[test]
 fn reconnecting_reenables_pushes() {
     let mut shard = shard();
@@ -155,15 +157,19 @@ fn urgent_message_triggers_new_push_with_rate_limit() {
     schedule_pushes(&mut shard);
     send_to_bob(&mut shard, 2, true);
     schedule_pushes(&mut shard);
-    let urgent = due_pushes(&shard);
-    assert_eq!(urgent.len(), 1, "the call replaces the message's push");
-    assert!(urgent[0].1.urgent);
-    assert_eq!(urgent[0].1.expires_ms, NOON_MS + MINUTE_MS);
+    let urgent_pushes = due_pushes(&shard);
+    assert_eq!(
+        urgent_pushes.len(),
+        1,
+        "the call replaces the message's push"
+    );
+    assert!(urgent_pushes[0].1.urgent);
+    assert_eq!(urgent_pushes[0].1.expires_ms, NOON_MS + MINUTE_MS);
     send_to_bob(&mut shard, 3, true);
     assert_eq!(shard.effects.push_candidates, []);
     shard.now_ms += MINUTE_MS;
     assert_eq!(due_pushes(&shard), [], "the call has expired");
-    let jobs = vec![urgent[0].0];
+    let jobs = vec![urgent_pushes[0].0];
     assert_eq!(shard.execute(Command::RunJob(RunJob { jobs })), Ok(false));
     assert_eq!(
         shard.effects.push_candidates.len(),
@@ -206,9 +212,9 @@ fn invalid_token_is_removed() {
     assert_eq!(due_pushes(&shard), []);
     send_to_bob(&mut shard, 5, false);
     assert_eq!(shard.effects.push_candidates, []);
-    let long = "x".repeat(crate::shard::TOKEN_BYTES_MAX + 1);
-    let rejected = shard.execute(set_push(PushService::Fcm, &long));
-    assert_eq!(rejected, Err(Code::TooLarge));
+    let long_token = "x".repeat(crate::shard::TOKEN_BYTES_MAX + 1);
+    let result = shard.execute(set_push(PushService::Fcm, &long_token));
+    assert_eq!(result, Err(Code::TooLarge));
 }
 
 /// After the push service has failed for a week, the next message triggers a new attempt.

@@ -4,11 +4,11 @@ use roost_proto::storage::command::Command;
 use roost_proto::storage::{Inbound, InboundItem, OutboxTrim, outcome};
 use roost_proto::v1::{Code, Status};
 
-use crate::shard::queue::receipts::receipt_bytes;
-use crate::testing::harness::*;
+use crate::shard::queue::receipt_inbox::receipt_bytes;
+use crate::testing::shard_fixture::*;
 
-/// Regression test: a watermark of the new queue replaced one of the old queue before the sender
-/// had seen it.
+/// Regression test: a watermark for the new queue replaced a watermark for the old queue before the
+/// sender had seen it.
 #[test]
 fn new_incarnation_preserves_old_receipts() {
     let mut shard = Shard::new();
@@ -27,7 +27,9 @@ fn new_incarnation_preserves_old_receipts() {
     );
     shard.relay_outbox();
     let receipts = shard.receipts("alice");
-    let marks = receipts.iter().map(|r| (r.incarnation, r.up_to_seq));
+    let marks = receipts
+        .iter()
+        .map(|receipt| (receipt.incarnation, receipt.up_to_seq));
     assert_eq!(marks.collect::<Vec<_>>(), [(1, 2), (2, 1)]);
     assert_eq!(shard.execute(receipt_ack("alice", 1, 2)), Ok(false));
     assert_eq!(shard.receipts("alice"), []);
@@ -155,9 +157,12 @@ fn cursor_from_ack_response_can_be_marked_read() {
         shard.send_one("alice", "bob", item(1)),
         Ok(Status::Accepted)
     );
-    let mut short = item(2);
-    short.ttl_ms = 1000;
-    assert_eq!(shard.send_one("alice", "bob", short), Ok(Status::Accepted));
+    let mut short_lived_item = item(2);
+    short_lived_item.ttl_ms = 1000;
+    assert_eq!(
+        shard.send_one("alice", "bob", short_lived_item),
+        Ok(Status::Accepted)
+    );
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     shard.now_ms += 10_000;
     assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
@@ -215,12 +220,16 @@ fn new_receipt_evicts_receipts_past_age_limit() {
     let mut shard = Shard::new();
     send_and_expire(&mut shard, 3);
     shard.now_ms += shard.limits.receipt_age_max_ms - 15_000;
-    // The first receipt is past the age limit, and the others are just within it.
+    // The first receipt is past the age limit, and the other two are just within it.
     send_now(&mut shard, 4);
     assert_eq!(shard.ack("bob", 1, 4), Ok((4, false)));
     shard.relay_outbox();
     let read = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
-    let revisions: Vec<_> = read.receipts.iter().map(|r| r.revision).collect();
+    let revisions: Vec<_> = read
+        .receipts
+        .iter()
+        .map(|receipt| receipt.revision)
+        .collect();
     assert_eq!((read.missed_up_to, revisions), (1, vec![2, 3, 4]));
 }
 
@@ -233,7 +242,7 @@ fn send_now(shard: &mut Shard, position: u64) {
 }
 
 /// A receipt that every device has acknowledged is deleted, so a watch that has not read it must be
-/// notified that it missed one.
+/// notified of the gap.
 #[test]
 fn trimmed_receipts_count_as_missed_for_later_watch() {
     let mut shard = Shard::new();

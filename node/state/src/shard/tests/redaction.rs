@@ -6,7 +6,7 @@ use roost_proto::v1::{Code, Cursor, Envelope, Reference, Relation, Status};
 
 use crate::storage::Column;
 use crate::storage::keys::Key;
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 fn related_item(relation: Relation, author: &str, seq: u64, position: u64, text: &str) -> SendItem {
     SendItem {
@@ -29,7 +29,12 @@ fn queued_messages(shard: &Shard, user: &str) -> Vec<(String, bool)> {
     let envelopes = slice.unwrap().entries.into_iter();
     let envelopes = envelopes.filter_map(|(_, entry)| entry.envelope);
     let messages = envelopes.filter(|envelope| !envelope.from.is_empty());
-    let summarize = |it: Envelope| (String::from_utf8(it.body.to_vec()).unwrap(), it.is_redacted);
+    let summarize = |message: Envelope| {
+        (
+            String::from_utf8(message.body.to_vec()).unwrap(),
+            message.is_redacted,
+        )
+    };
     messages.map(summarize).collect()
 }
 
@@ -50,7 +55,7 @@ fn only_author_can_redact_message() {
     );
     let bytes = shard.user("bob").bytes;
     shard.add("carol", "phone");
-    let others = [
+    let attempts = [
         (
             related_item(Relation::Deletion, "alice", 1, 1, ""),
             Err(Code::Forbidden),
@@ -64,7 +69,7 @@ fn only_author_can_redact_message() {
             Ok(Status::Accepted),
         ),
     ];
-    for (item, response) in others {
+    for (item, response) in attempts {
         assert_eq!(shard.send_one("carol", "bob", item), response);
     }
     assert_eq!(
@@ -82,14 +87,14 @@ fn only_author_can_redact_message() {
     assert_eq!(shard.user("bob").bytes, 0);
 }
 
-/// Regression test: the rejection of a forged deletion revealed whether a phone number has an
+/// Regression test: the rejection of a forged deletion revealed whether a phone number had an
 /// account, and the probe went unnoticed.
 #[test]
 fn forged_deletion_does_not_reveal_account_existence() {
     let mut shard = Shard::new();
-    let forged = || related_item(Relation::Deletion, "carol", 1, 1, "");
+    let forged_deletion = || related_item(Relation::Deletion, "carol", 1, 1, "");
     for recipient in ["bob", "nobody"] {
-        let response = shard.send_one("alice", recipient, forged());
+        let response = shard.send_one("alice", recipient, forged_deletion());
         assert_eq!(response, Err(Code::Forbidden), "to {recipient}");
     }
 }
@@ -178,8 +183,8 @@ fn texts(shard: &Shard, user: &str) -> Vec<String> {
 }
 
 /// A deletion redacts every version of a message, including its edits and the copies for the
-/// sender's other devices. Covers direct and group messages, with too many concurrent messages for
-/// a scan to find them.
+/// sender's other devices. Covers direct and group messages, with so many other messages in between
+/// that a scan would not find the versions.
 #[test]
 fn deletion_redacts_edits_and_copies() {
     let mut shard = shard_with_group();

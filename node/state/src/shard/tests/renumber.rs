@@ -6,7 +6,7 @@ use roost_proto::storage::{GroupEdit, Send, SendItem};
 use roost_proto::v1::{Code, Cursor, Range, Status};
 
 use crate::shard::{LEAP_DISTANCE_MIN, Leap};
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 /// Builds a status query for the n-th message.
 fn status_query(number: u64, seq: u64) -> SendItem {
@@ -35,9 +35,9 @@ fn device_receives_all_messages_sent_after_recovery() {
 
     fill_queue(&mut shard, 2..=101);
     let first = LEAP_DISTANCE_MIN + 2;
-    let all: Vec<u64> = (first..first + 100).collect();
+    let expected_seqs: Vec<u64> = (first..first + 100).collect();
     assert_eq!(shard.ack("bob", 1, 51), Ok((first - 1, false)));
-    assert_eq!(shard.seqs("bob"), all);
+    assert_eq!(shard.seqs("bob"), expected_seqs);
     let slice = shard.reader().entries("bob", 52, 1, u64::MAX).unwrap();
     let skipped = Range {
         first: 52,
@@ -62,14 +62,14 @@ fn device_receives_all_messages_sent_after_recovery() {
 fn cursor_from_another_restore_acknowledges_nothing() {
     for (first, second) in [(1 << 40, 1 << 41), (1 << 41, 1 << 40)] {
         let mut shard = Shard::new();
-        let older = shard.snapshot();
+        let older_backup = shard.snapshot();
         fill_queue(&mut shard, 1..=2);
-        let newer = std::mem::replace(&mut shard.store, older);
+        let newer_backup = std::mem::replace(&mut shard.store, older_backup);
         shard.apply_leap(Leap::restore(first));
         fill_queue(&mut shard, 1..=1);
         let cursor = shard.user("bob").next_seq - 1;
 
-        shard.store = newer;
+        shard.store = newer_backup;
         shard.apply_leap(Leap::restore(second));
         fill_queue(&mut shard, 3..=3);
         assert!(matches!(
@@ -186,8 +186,8 @@ fn lost_message_is_reported_as_expired_not_delivered() {
     );
 }
 
-/// Surviving receipts are delivered first. Devices are then notified that others are missing, so
-/// that they query the status.
+/// Surviving receipts are delivered first. Devices are then notified that some receipts were lost,
+/// so that they query the status of their messages.
 #[test]
 fn devices_are_notified_of_lost_receipts() {
     let mut shard = Shard::new();
@@ -216,8 +216,8 @@ fn devices_are_notified_of_lost_receipts() {
     assert_eq!(shard.execute(receipt_ack("alice", 1, lost)), Ok(false));
 }
 
-/// The lost replicas had recreated one account and created another. Later accounts reuse none of
-/// their numbers.
+/// The lost replicas had recreated one account and created another. Accounts created after the
+/// recovery do not reuse the numbers of those two accounts.
 #[test]
 fn accounts_created_after_recovery_do_not_reuse_numbers() {
     let mut shard = Shard::new();
@@ -294,6 +294,6 @@ fn group_receipts_survive_recovery() {
         let status = shard.send_one("alice", GROUP, item(number));
         assert_eq!(status, Ok(Status::Read), "message {number}");
     }
-    let unknown = shard.send_one("alice", GROUP, status_query(9, 1));
-    assert_eq!(unknown, Err(Code::IdTooOld));
+    let unknown_id_result = shard.send_one("alice", GROUP, status_query(9, 1));
+    assert_eq!(unknown_id_result, Err(Code::IdTooOld));
 }

@@ -7,7 +7,7 @@ use roost_proto::storage::{self, Send};
 
 use crate::shard::{Machine as _, RowCache, Txn};
 use crate::storage::{Batch as Writes, Store as _};
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 const USERS: usize = 3_000;
 const SENDERS: usize = 5;
@@ -51,7 +51,7 @@ fn row_cache_does_not_affect_state() {
     let mut cache = RowCache::default();
     let mut peak_bytes = 0;
     for batches in log.chunks(300) {
-        let mut txn = Txn::with_cache(&cached.store, HOME, cache);
+        let mut txn = Txn::with_cache(&cached.store, STATE_PREFIX, cache);
         for commands in batches.chunks(70) {
             let commands = commands.iter().cloned().map(Some);
             let batch = storage::Batch {

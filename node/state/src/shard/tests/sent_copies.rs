@@ -1,7 +1,7 @@
 //! Messages sent from one of Alice's devices are copied to her other devices.
 
 use prost::Message as _;
-use roost_base::types::{DeviceId, ShardId};
+use roost_base::ids::{DeviceId, ShardId};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Expire, MessageCopy, OutboxHead, Read, Send, SendItem};
@@ -10,7 +10,7 @@ use roost_proto::v1::{Code, Cursor, Notice, Range, ReadNotice, Status, notice};
 use crate::shard::engine::outbox::COPIES_MAX;
 use crate::storage::keys::Key;
 use crate::storage::{Batch as Writes, Column, Store as _, value};
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 const PHONE: DeviceId = DeviceId(1);
 const LAPTOP: DeviceId = DeviceId(2);
@@ -49,10 +49,10 @@ fn pending_copies(shard: &Shard) -> Vec<MessageCopy> {
 /// copies.
 fn seen_by(shard: &Shard, device: DeviceId) -> (Vec<u64>, Vec<Range>) {
     let read = shard.reader().entries("alice", 1, usize::MAX, u64::MAX);
-    let (mut slice, mut own) = (read.unwrap(), Vec::new());
-    slice.remove_own_copies(device, &mut own);
+    let (mut slice, mut own_seqs) = (read.unwrap(), Vec::new());
+    slice.remove_own_copies(device, &mut own_seqs);
     let seqs = slice.entries.iter().map(|(seq, _)| *seq);
-    (seqs.collect(), own)
+    (seqs.collect(), own_seqs)
 }
 
 /// A copy carries the recipient and the message ref that receipts use. It is deleted once the
@@ -83,8 +83,8 @@ fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
     assert_eq!((&copy.from[..], &copy.to[..]), ("alice", "bob"));
     assert_eq!((copy.message_ref, &copy.id[..]), (Some(message_ref), "m1"));
 
-    let own = Range { first: 2, last: 3 };
-    assert_eq!(seen_by(&shard, PHONE), (vec![1], vec![own]));
+    let own_seqs = Range { first: 2, last: 3 };
+    assert_eq!(seen_by(&shard, PHONE), (vec![1], vec![own_seqs]));
     assert_eq!(seen_by(&shard, LAPTOP), (vec![1, 2, 3], vec![]));
 
     assert_eq!(shard.ack("alice", LAPTOP.0, 3), Ok((3, false)));
@@ -98,8 +98,8 @@ fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
     assert_eq!(shard.user("alice").entries, 0);
 }
 
-/// Regression test: a reconnecting device was notified of missing messages that were only its own
-/// copies, already acknowledged by the other devices.
+/// Regression test: a reconnecting device was notified of missed messages, but these were just its
+/// own copies, which the other devices had already acknowledged.
 #[test]
 fn expired_messages_are_gaps_but_deleted_copies_are_not() {
     let mut shard = shard();
@@ -131,10 +131,10 @@ fn expired_messages_are_gaps_but_deleted_copies_are_not() {
     assert_eq!(shard.seqs("alice"), [1, 3]);
 
     let read = shard.reader().entries("alice", 1, usize::MAX, u64::MAX);
-    let (mut slice, mut own) = (read.unwrap(), Vec::new());
-    slice.remove_own_copies(PHONE, &mut own);
+    let (mut slice, mut own_seqs) = (read.unwrap(), Vec::new());
+    slice.remove_own_copies(PHONE, &mut own_seqs);
     assert_eq!(slice.skipped, [Range { first: 2, last: 2 }]);
-    assert_eq!(own, [Range { first: 4, last: 4 }]);
+    assert_eq!(own_seqs, [Range { first: 4, last: 4 }]);
 }
 
 /// Marks Bob's messages as read from Alice's phone.
@@ -161,8 +161,8 @@ fn advancing_read_mark_notifies_other_devices_once() {
     for _ in 0..2 {
         assert_eq!(read_on_phone(&mut shard, 1), Ok(false));
     }
-    let own = Range { first: 2, last: 2 };
-    assert_eq!(seen_by(&shard, PHONE), (vec![1], vec![own]));
+    let own_seqs = Range { first: 2, last: 2 };
+    assert_eq!(seen_by(&shard, PHONE), (vec![1], vec![own_seqs]));
     assert_eq!(seen_by(&shard, LAPTOP), (vec![1, 2], vec![]));
     let slice = shard.reader().entries("alice", 2, 9, u64::MAX).unwrap();
     let body = slice.entries[0].1.envelope.clone().unwrap().body;
@@ -233,18 +233,18 @@ fn recreated_account_gets_no_copies_of_earlier_messages() {
 }
 
 /// A backlog of copies for a leaderless shard blocks neither acks nor senders with a single device.
-/// The test forges a full outbox head.
+/// The test overwrites the outbox head so that the outbox appears full.
 #[test]
 fn full_copy_outbox_rejects_message_without_side_effects() {
     let mut shard = shard();
-    let key = Key::OutboxHead(HOME, ShardId(0).copy_outbox()).encode();
-    let full = OutboxHead {
+    let key = Key::OutboxHead(STATE_PREFIX, ShardId(0).copy_outbox()).encode();
+    let full_head = OutboxHead {
         next_number: COPIES_MAX + 1,
         rows: COPIES_MAX,
         ..OutboxHead::default()
     };
     let mut writes = Writes::default();
-    writes.put(Column::State, key.clone(), value::encode(&key, &full));
+    writes.put(Column::State, key.clone(), value::encode(&key, &full_head));
     shard.store.write(writes).unwrap();
     let before = shard.rows();
     assert_eq!(

@@ -12,7 +12,7 @@ use crate::shard::PIN_TTL_MS;
 use crate::shard::accounts::settings::LOCK_ACTIVATION_DELAY_MS;
 use crate::storage::keys::Key;
 use crate::storage::{Column, value};
-use crate::testing::harness::*;
+use crate::testing::shard_fixture::*;
 
 const PHONE: &str = "+4915112345678";
 const MINUTE_MS: u64 = 60_000;
@@ -59,12 +59,12 @@ fn register(shard: &mut Shard, mut register: Register) -> Result<u32, (Code, u64
 /// Returns the hash of a request's PIN, or an empty hash if the request is unknown.
 fn pin_hash(shard: &Shard, request: &[u8]) -> Bytes {
     let secret = ClusterSecret::default();
-    let key = Key::SignUp(HOME, secret.user_hash(PHONE));
+    let key = Key::SignUp(STATE_PREFIX, secret.user_hash(PHONE));
     let row: Option<SignUp> = value::get(&shard.store, &key).unwrap();
-    let mut existing = row.into_iter().flat_map(|row| row.requests);
-    let existing = existing.find(|existing| existing.request == request);
-    existing.map_or_else(Bytes::new, |existing| {
-        let pin = secret.pin(PHONE, request, existing.requested_ms);
+    let mut stored_request = row.into_iter().flat_map(|row| row.requests);
+    let stored_request = stored_request.find(|stored_request| stored_request.request == request);
+    stored_request.map_or_else(Bytes::new, |stored_request| {
+        let pin = secret.pin(PHONE, request, stored_request.requested_ms);
         secret.code_hash(PHONE, &pin).to_vec().into()
     })
 }
@@ -208,20 +208,26 @@ fn new_phone_replaces_all_devices_and_inherits_queue() {
         ..item(position)
     };
     for position in 1..=3 {
-        let sent = shard.send_one("alice", PHONE, send(position));
-        assert_eq!(sent, Ok(Status::Accepted));
+        let result = shard.send_one("alice", PHONE, send(position));
+        assert_eq!(result, Ok(Status::Accepted));
     }
     assert_eq!(shard.ack(PHONE, 1, 2), Ok((2, false)));
     assert_eq!(request_pin(&mut shard, 5, 1), Ok(()));
     assert_eq!(register(&mut shard, with_correct_pin(5, 9)), Ok(3));
-    let ended = shard.effects.closed_sessions.iter();
-    let ended: Vec<_> = ended
+    let closed_sessions = shard.effects.closed_sessions.iter();
+    let closed_sessions: Vec<_> = closed_sessions
         .map(|(_, device, reason)| (device.0, *reason))
         .collect();
-    let elsewhere = Code::RegisteredElsewhere;
-    assert_eq!(ended, [(1, elsewhere), (2, elsewhere)]);
-    let former = shard.reader().former_device(PHONE, 1).unwrap().unwrap();
-    assert_eq!((former.reason(), former.key_hash[0]), (elsewhere, 1));
+    let expected_reason = Code::RegisteredElsewhere;
+    assert_eq!(
+        closed_sessions,
+        [(1, expected_reason), (2, expected_reason)]
+    );
+    let former_device = shard.reader().former_device(PHONE, 1).unwrap().unwrap();
+    assert_eq!(
+        (former_device.reason(), former_device.key_hash[0]),
+        (expected_reason, 1)
+    );
 
     let user = shard.user(PHONE);
     assert_eq!((user.devices.len(), user.devices[0].cursor_seq), (1, 0));
@@ -278,8 +284,8 @@ fn changing_lock_requires_current_code() {
     let mut shard = locked_shard();
     let set = |new, current| set_lock(1, new, current);
     assert_eq!(shard.execute(set("right", "")), Ok(false), "again");
-    // The new code counts as a guess, like the current one. After a wrong guess, even the correct
-    // code is subject to the backoff.
+    // Both the new code and the current code count as guesses. After a wrong guess, even the
+    // correct code is subject to the backoff.
     for (new, current) in [("guess", ""), ("right", ""), ("thief", "right")] {
         assert_eq!(shard.execute(set(new, current)), Err(Code::Locked));
     }
@@ -307,9 +313,9 @@ fn lock_expires_after_week_without_connections() {
     }
 }
 
-/// Regression test: a device that was linked in a minute set the first lock and removed the phone,
-/// locking out the number's owner. Here a stranger sets the lock, and the owner registers again
-/// without the code, before and after the lock becomes active.
+/// Regression test: someone with a minute of access to the phone linked a device, set the first
+/// lock and removed the phone, locking out the number's owner. Here a stranger sets the lock, and
+/// the owner registers again without the code, before and after the lock becomes active.
 #[test]
 fn first_lock_notifies_devices_and_activates_after_one_week() {
     for (after_ms, response) in [
@@ -384,36 +390,39 @@ fn registration_after_long_inactivity_resets_account() {
             shard.relay_outbox();
         }
         shard.now_ms += days * DAY_MS;
-        let late = SendItem {
+        let late_item = SendItem {
             sent_at_ms: shard.now_ms,
             ..item(1)
         };
-        assert_eq!(shard.send_one("alice", PHONE, late), Ok(Status::Accepted));
+        assert_eq!(
+            shard.send_one("alice", PHONE, late_item),
+            Ok(Status::Accepted)
+        );
         assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
         assert_eq!(register(&mut shard, with_correct_pin(1, 9)), Ok(2));
 
         let read = shard.reader();
-        let retained = [
+        let is_retained = [
             !read.contacts(PHONE).unwrap().is_empty(),
             !read.blocked(PHONE).unwrap().is_empty(),
             !read.profile(PHONE).unwrap().name.is_empty(),
             !read.memberships(PHONE).unwrap().is_empty(),
             !shard.seqs(PHONE).is_empty(),
         ];
-        assert_eq!(retained, [!is_fresh; 5], "after {days} days");
+        assert_eq!(is_retained, [!is_fresh; 5], "after {days} days");
         let user = shard.user(PHONE);
         assert_eq!((user.devices.len(), user.suspended), (1, false));
         assert_eq!(user.incarnation, 1 + u64::from(is_fresh));
-        let former = shard.reader().former_device(PHONE, 1).unwrap().unwrap();
-        assert_eq!(former.reason(), Code::RegisteredElsewhere);
+        let former_device = shard.reader().former_device(PHONE, 1).unwrap().unwrap();
+        assert_eq!(former_device.reason(), Code::RegisteredElsewhere);
         shard.relay_outbox();
         let members = shard.reader().group("group.friends").unwrap().1;
         assert_eq!(members.len(), 2 - usize::from(is_fresh));
     }
 }
 
-/// Regression test: support removed a stolen phone and the forgotten lock, and the next
-/// registration erased the account.
+/// Regression test: after support removed a stolen phone and a lock whose code was forgotten, the
+/// next registration erased the account.
 #[test]
 fn account_survives_removal_of_phone_and_lock() {
     let mut shard = locked_shard();

@@ -1,11 +1,11 @@
 //! Key encoding and decoding.
 
 use bytes::Bytes;
-use roost_base::types::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
 use roost_proto::v1::Status;
 use smallvec::SmallVec;
 
-use super::{DedupKey, Home, Key};
+use super::{DedupKey, Key, StatePrefix};
 use crate::storage::{Column, Error};
 
 /// Ordinals of the key kinds. They are frozen: an ordinal is never reused for another kind.
@@ -62,7 +62,7 @@ pub(super) mod ordinal {
 }
 
 impl<'a> Key<'a> {
-    /// Returns the column that holds this kind of row.
+    /// Returns the column family that holds this kind of row.
     #[must_use]
     pub fn column(&self) -> Column {
         match self {
@@ -108,7 +108,7 @@ impl<'a> Key<'a> {
             Self::Trim(..) => "trim row",
             Self::Cluster(_) => "cluster state",
             Self::QueueShare(..) => "queue share",
-            Self::AccountRow(..) => "account row",
+            Self::AccountSettings(..) => "account row",
             Self::Block(..) => "block",
             Self::FormerDevice(..) => "former device",
             Self::SignUp(..) => "sign-up",
@@ -155,106 +155,116 @@ impl<'a> Key<'a> {
             Self::Purged(replica) => Writer::log(replica, o::PURGED),
             Self::LogEntry(replica, index) => Writer::log(replica, o::LOG_ENTRY).u64(index),
 
-            Self::Applied(home) => Writer::state(home, o::APPLIED),
-            Self::RaftState(home) => Writer::state(home, o::RAFT_STATE),
-            Self::User(home, user) => Writer::state(home, o::USER).text(user),
-            Self::Entry(home, user, seq) => Writer::state(home, o::ENTRY).text(user).u64(seq),
-            Self::Expiry(home, due_ms, user) => {
-                Writer::state(home, o::EXPIRY).u64(due_ms).text(user)
+            Self::Applied(prefix) => Writer::state(prefix, o::APPLIED),
+            Self::RaftState(prefix) => Writer::state(prefix, o::RAFT_STATE),
+            Self::User(prefix, user) => Writer::state(prefix, o::USER).text(user),
+            Self::Entry(prefix, user, seq) => Writer::state(prefix, o::ENTRY).text(user).u64(seq),
+            Self::Expiry(prefix, due_ms, user) => {
+                Writer::state(prefix, o::EXPIRY).u64(due_ms).text(user)
             }
-            Self::DedupEntry(home, dedup) => Writer::state(home, o::DEDUP_ENTRY)
+            Self::DedupEntry(prefix, dedup) => Writer::state(prefix, o::DEDUP_ENTRY)
                 .u32(dedup.day)
                 .hash(dedup.sender)
                 .u32(dedup.device.0)
                 .u8(dedup.segment)
                 .hash(dedup.recipient)
                 .text(dedup.id),
-            Self::Sender(home, recipient, sender, device) => Writer::state(home, o::SENDER)
+            Self::Sender(prefix, recipient, sender, device) => Writer::state(prefix, o::SENDER)
                 .hash(recipient)
                 .hash(sender)
                 .u32(device.0),
-            Self::DedupUsage(home, sender, device) => Writer::state(home, o::DEDUP_USAGE)
+            Self::DedupUsage(prefix, sender, device) => Writer::state(prefix, o::DEDUP_USAGE)
                 .hash(sender)
                 .u32(device.0),
-            Self::ReadMark(home, reader, sender) => {
-                Writer::state(home, o::READ_MARK).text(reader).hash(sender)
+            Self::ReadMark(prefix, reader, sender) => Writer::state(prefix, o::READ_MARK)
+                .text(reader)
+                .hash(sender),
+            Self::Receipt(prefix, user, revision) => {
+                Writer::state(prefix, o::RECEIPT).text(user).u64(revision)
             }
-            Self::Receipt(home, user, revision) => {
-                Writer::state(home, o::RECEIPT).text(user).u64(revision)
+            Self::ReceiptIndex(prefix, user, peer, status) => {
+                Writer::state(prefix, o::RECEIPT_INDEX)
+                    .text(user)
+                    .hash(peer)
+                    .status(status)
             }
-            Self::ReceiptIndex(home, user, peer, status) => Writer::state(home, o::RECEIPT_INDEX)
-                .text(user)
-                .hash(peer)
-                .status(status),
-            Self::Outbox(home, destination, number) => Writer::state(home, o::OUTBOX)
+            Self::Outbox(prefix, destination, number) => Writer::state(prefix, o::OUTBOX)
                 .u32(destination.0)
                 .u64(number),
-            Self::OutboxIndex(home, destination, to, peer, status) => {
-                Writer::state(home, o::OUTBOX_INDEX)
+            Self::OutboxIndex(prefix, destination, to, peer, status) => {
+                Writer::state(prefix, o::OUTBOX_INDEX)
                     .u32(destination.0)
                     .hash(to)
                     .hash(peer)
                     .status(status)
             }
-            Self::OutboxHead(home, destination) => {
-                Writer::state(home, o::OUTBOX_HEAD).u32(destination.0)
+            Self::OutboxHead(prefix, destination) => {
+                Writer::state(prefix, o::OUTBOX_HEAD).u32(destination.0)
             }
-            Self::InboundMark(home, source) => Writer::state(home, o::INBOUND_MARK).u32(source.0),
-            Self::Trim(home, user) => Writer::state(home, o::TRIM).text(user),
-            Self::Cluster(home) => Writer::state(home, o::CLUSTER),
-            Self::QueueShare(home, recipient, sender) => Writer::state(home, o::QUEUE_SHARE)
+            Self::InboundMark(prefix, source) => {
+                Writer::state(prefix, o::INBOUND_MARK).u32(source.0)
+            }
+            Self::Trim(prefix, user) => Writer::state(prefix, o::TRIM).text(user),
+            Self::Cluster(prefix) => Writer::state(prefix, o::CLUSTER),
+            Self::QueueShare(prefix, recipient, sender) => Writer::state(prefix, o::QUEUE_SHARE)
                 .text(recipient)
                 .hash(sender),
-            Self::AccountRow(home, user) => Writer::state(home, o::ACCOUNT_ROW).text(user),
-            Self::Block(home, user, blocked) => {
-                Writer::state(home, o::BLOCK).text(user).text(blocked)
+            Self::AccountSettings(prefix, user) => Writer::state(prefix, o::ACCOUNT_ROW).text(user),
+            Self::Block(prefix, user, blocked) => {
+                Writer::state(prefix, o::BLOCK).text(user).text(blocked)
             }
-            Self::FormerDevice(home, user, device) => Writer::state(home, o::FORMER_DEVICE)
+            Self::FormerDevice(prefix, user, device) => Writer::state(prefix, o::FORMER_DEVICE)
                 .text(user)
                 .u32(device.0),
-            Self::SignUp(home, user) => Writer::state(home, o::SIGN_UP).hash(user),
-            Self::Job(home, due_ms, number) => Writer::state(home, o::JOB).u64(due_ms).u64(number),
-            Self::FormerAccount(home, user) => Writer::state(home, o::FORMER_ACCOUNT).hash(user),
-            Self::Contact(home, user, contact) => {
-                Writer::state(home, o::CONTACT).text(user).text(contact)
+            Self::SignUp(prefix, user) => Writer::state(prefix, o::SIGN_UP).hash(user),
+            Self::Job(prefix, due_ms, number) => {
+                Writer::state(prefix, o::JOB).u64(due_ms).u64(number)
             }
-            Self::Profile(home, user) => Writer::state(home, o::PROFILE).text(user),
-            Self::Lookups(home, user) => Writer::state(home, o::LOOKUPS).text(user),
-            Self::Topic(home, user, topic) => Writer::state(home, o::TOPIC).text(user).text(topic),
-            Self::Item(home, user, topic, item) => Writer::state(home, o::ITEM)
+            Self::FormerAccount(prefix, user) => {
+                Writer::state(prefix, o::FORMER_ACCOUNT).hash(user)
+            }
+            Self::Contact(prefix, user, contact) => {
+                Writer::state(prefix, o::CONTACT).text(user).text(contact)
+            }
+            Self::Profile(prefix, user) => Writer::state(prefix, o::PROFILE).text(user),
+            Self::Lookups(prefix, user) => Writer::state(prefix, o::LOOKUPS).text(user),
+            Self::Topic(prefix, user, topic) => {
+                Writer::state(prefix, o::TOPIC).text(user).text(topic)
+            }
+            Self::Item(prefix, user, topic, item) => Writer::state(prefix, o::ITEM)
                 .text(user)
                 .text(topic)
                 .text(item),
-            Self::Group(home, group) => Writer::state(home, o::GROUP).text(group),
-            Self::Member(home, group, number) => {
-                Writer::state(home, o::MEMBER).text(group).u64(number)
+            Self::Group(prefix, group) => Writer::state(prefix, o::GROUP).text(group),
+            Self::Member(prefix, group, number) => {
+                Writer::state(prefix, o::MEMBER).text(group).u64(number)
             }
-            Self::GroupReceipts(home, group, seq) => {
-                Writer::state(home, o::GROUP_RECEIPTS).text(group).u64(seq)
+            Self::GroupReceipts(prefix, group, seq) => Writer::state(prefix, o::GROUP_RECEIPTS)
+                .text(group)
+                .u64(seq),
+            Self::Media(prefix, user, id) => Writer::state(prefix, o::MEDIA).text(user).text(id),
+            Self::Membership(prefix, user, group) => {
+                Writer::state(prefix, o::MEMBERSHIP).text(user).text(group)
             }
-            Self::Media(home, user, id) => Writer::state(home, o::MEDIA).text(user).text(id),
-            Self::Membership(home, user, group) => {
-                Writer::state(home, o::MEMBERSHIP).text(user).text(group)
-            }
-            Self::MessageIndex(home, user, conversation, conversation_seq, is_edit) => {
-                Writer::state(home, o::MESSAGE_INDEX)
+            Self::MessageIndex(prefix, user, conversation, conversation_seq, is_edit) => {
+                Writer::state(prefix, o::MESSAGE_INDEX)
                     .text(user)
                     .hash(conversation)
                     .u64(conversation_seq)
                     .u8(is_edit.into())
             }
-            Self::InviterShare(home, user, inviter) => Writer::state(home, o::INVITER_SHARE)
+            Self::InviterShare(prefix, user, inviter) => Writer::state(prefix, o::INVITER_SHARE)
                 .text(user)
                 .hash(inviter),
-            Self::MessageId(home, user, page, conversation, conversation_seq) => {
-                Writer::state(home, o::MESSAGE_ID)
+            Self::MessageId(prefix, user, page, conversation, conversation_seq) => {
+                Writer::state(prefix, o::MESSAGE_ID)
                     .text(user)
                     .u64(page)
                     .hash(conversation)
                     .u64(conversation_seq)
             }
-            Self::SentFile(home, user, conversation, conversation_seq) => {
-                Writer::state(home, o::SENT_FILE)
+            Self::SentFile(prefix, user, conversation, conversation_seq) => {
+                Writer::state(prefix, o::SENT_FILE)
                     .text(user)
                     .hash(conversation)
                     .u64(conversation_seq)
@@ -306,64 +316,91 @@ impl<'a> Key<'a> {
         })
     }
 
-    fn read_state(r: &mut Reader<'a>) -> Option<Self> {
-        let home = Home {
-            replica: ReplicaId(r.u64()?),
-            generation: r.u32()?,
+    fn read_state(reader: &mut Reader<'a>) -> Option<Self> {
+        let prefix = StatePrefix {
+            replica: ReplicaId(reader.u64()?),
+            generation: reader.u32()?,
         };
-        Some(match r.u8()? {
-            ordinal::APPLIED => Self::Applied(home),
-            ordinal::RAFT_STATE => Self::RaftState(home),
-            ordinal::USER => Self::User(home, r.text()?),
-            ordinal::ENTRY => Self::Entry(home, r.text()?, r.u64()?),
-            ordinal::EXPIRY => Self::Expiry(home, r.u64()?, r.text()?),
+        Some(match reader.u8()? {
+            ordinal::APPLIED => Self::Applied(prefix),
+            ordinal::RAFT_STATE => Self::RaftState(prefix),
+            ordinal::USER => Self::User(prefix, reader.text()?),
+            ordinal::ENTRY => Self::Entry(prefix, reader.text()?, reader.u64()?),
+            ordinal::EXPIRY => Self::Expiry(prefix, reader.u64()?, reader.text()?),
             ordinal::DEDUP_ENTRY => Self::DedupEntry(
-                home,
+                prefix,
                 DedupKey {
-                    day: r.u32()?,
-                    sender: r.hash()?,
-                    device: DeviceId(r.u32()?),
-                    segment: r.u8()?,
-                    recipient: r.hash()?,
-                    id: r.text()?,
+                    day: reader.u32()?,
+                    sender: reader.hash()?,
+                    device: DeviceId(reader.u32()?),
+                    segment: reader.u8()?,
+                    recipient: reader.hash()?,
+                    id: reader.text()?,
                 },
             ),
-            ordinal::SENDER => Self::Sender(home, r.hash()?, r.hash()?, DeviceId(r.u32()?)),
-            ordinal::DEDUP_USAGE => Self::DedupUsage(home, r.hash()?, DeviceId(r.u32()?)),
-            ordinal::READ_MARK => Self::ReadMark(home, r.text()?, r.hash()?),
-            ordinal::RECEIPT => Self::Receipt(home, r.text()?, r.u64()?),
-            ordinal::RECEIPT_INDEX => Self::ReceiptIndex(home, r.text()?, r.hash()?, r.status()?),
-            ordinal::OUTBOX => Self::Outbox(home, ShardId(r.u32()?), r.u64()?),
-            ordinal::OUTBOX_INDEX => {
-                Self::OutboxIndex(home, ShardId(r.u32()?), r.hash()?, r.hash()?, r.status()?)
+            ordinal::SENDER => Self::Sender(
+                prefix,
+                reader.hash()?,
+                reader.hash()?,
+                DeviceId(reader.u32()?),
+            ),
+            ordinal::DEDUP_USAGE => {
+                Self::DedupUsage(prefix, reader.hash()?, DeviceId(reader.u32()?))
             }
-            ordinal::OUTBOX_HEAD => Self::OutboxHead(home, ShardId(r.u32()?)),
-            ordinal::INBOUND_MARK => Self::InboundMark(home, ShardId(r.u32()?)),
-            ordinal::TRIM => Self::Trim(home, r.text()?),
-            ordinal::CLUSTER => Self::Cluster(home),
-            ordinal::QUEUE_SHARE => Self::QueueShare(home, r.text()?, r.hash()?),
-            ordinal::ACCOUNT_ROW => Self::AccountRow(home, r.text()?),
-            ordinal::BLOCK => Self::Block(home, r.text()?, r.text()?),
-            ordinal::FORMER_DEVICE => Self::FormerDevice(home, r.text()?, DeviceId(r.u32()?)),
-            ordinal::SIGN_UP => Self::SignUp(home, r.hash()?),
-            ordinal::JOB => Self::Job(home, r.u64()?, r.u64()?),
-            ordinal::FORMER_ACCOUNT => Self::FormerAccount(home, r.hash()?),
-            ordinal::CONTACT => Self::Contact(home, r.text()?, r.text()?),
-            ordinal::PROFILE => Self::Profile(home, r.text()?),
-            ordinal::LOOKUPS => Self::Lookups(home, r.text()?),
-            ordinal::TOPIC => Self::Topic(home, r.text()?, r.text()?),
-            ordinal::ITEM => Self::Item(home, r.text()?, r.text()?, r.text()?),
-            ordinal::GROUP => Self::Group(home, r.text()?),
-            ordinal::MEMBER => Self::Member(home, r.text()?, r.u64()?),
-            ordinal::GROUP_RECEIPTS => Self::GroupReceipts(home, r.text()?, r.u64()?),
-            ordinal::MEMBERSHIP => Self::Membership(home, r.text()?, r.text()?),
-            ordinal::MEDIA => Self::Media(home, r.text()?, r.text()?),
-            ordinal::MESSAGE_INDEX => {
-                Self::MessageIndex(home, r.text()?, r.hash()?, r.u64()?, r.flag()?)
+            ordinal::READ_MARK => Self::ReadMark(prefix, reader.text()?, reader.hash()?),
+            ordinal::RECEIPT => Self::Receipt(prefix, reader.text()?, reader.u64()?),
+            ordinal::RECEIPT_INDEX => {
+                Self::ReceiptIndex(prefix, reader.text()?, reader.hash()?, reader.status()?)
             }
-            ordinal::INVITER_SHARE => Self::InviterShare(home, r.text()?, r.hash()?),
-            ordinal::MESSAGE_ID => Self::MessageId(home, r.text()?, r.u64()?, r.hash()?, r.u64()?),
-            ordinal::SENT_FILE => Self::SentFile(home, r.text()?, r.hash()?, r.u64()?),
+            ordinal::OUTBOX => Self::Outbox(prefix, ShardId(reader.u32()?), reader.u64()?),
+            ordinal::OUTBOX_INDEX => Self::OutboxIndex(
+                prefix,
+                ShardId(reader.u32()?),
+                reader.hash()?,
+                reader.hash()?,
+                reader.status()?,
+            ),
+            ordinal::OUTBOX_HEAD => Self::OutboxHead(prefix, ShardId(reader.u32()?)),
+            ordinal::INBOUND_MARK => Self::InboundMark(prefix, ShardId(reader.u32()?)),
+            ordinal::TRIM => Self::Trim(prefix, reader.text()?),
+            ordinal::CLUSTER => Self::Cluster(prefix),
+            ordinal::QUEUE_SHARE => Self::QueueShare(prefix, reader.text()?, reader.hash()?),
+            ordinal::ACCOUNT_ROW => Self::AccountSettings(prefix, reader.text()?),
+            ordinal::BLOCK => Self::Block(prefix, reader.text()?, reader.text()?),
+            ordinal::FORMER_DEVICE => {
+                Self::FormerDevice(prefix, reader.text()?, DeviceId(reader.u32()?))
+            }
+            ordinal::SIGN_UP => Self::SignUp(prefix, reader.hash()?),
+            ordinal::JOB => Self::Job(prefix, reader.u64()?, reader.u64()?),
+            ordinal::FORMER_ACCOUNT => Self::FormerAccount(prefix, reader.hash()?),
+            ordinal::CONTACT => Self::Contact(prefix, reader.text()?, reader.text()?),
+            ordinal::PROFILE => Self::Profile(prefix, reader.text()?),
+            ordinal::LOOKUPS => Self::Lookups(prefix, reader.text()?),
+            ordinal::TOPIC => Self::Topic(prefix, reader.text()?, reader.text()?),
+            ordinal::ITEM => Self::Item(prefix, reader.text()?, reader.text()?, reader.text()?),
+            ordinal::GROUP => Self::Group(prefix, reader.text()?),
+            ordinal::MEMBER => Self::Member(prefix, reader.text()?, reader.u64()?),
+            ordinal::GROUP_RECEIPTS => Self::GroupReceipts(prefix, reader.text()?, reader.u64()?),
+            ordinal::MEMBERSHIP => Self::Membership(prefix, reader.text()?, reader.text()?),
+            ordinal::MEDIA => Self::Media(prefix, reader.text()?, reader.text()?),
+            ordinal::MESSAGE_INDEX => Self::MessageIndex(
+                prefix,
+                reader.text()?,
+                reader.hash()?,
+                reader.u64()?,
+                reader.flag()?,
+            ),
+            ordinal::INVITER_SHARE => Self::InviterShare(prefix, reader.text()?, reader.hash()?),
+            ordinal::MESSAGE_ID => Self::MessageId(
+                prefix,
+                reader.text()?,
+                reader.u64()?,
+                reader.hash()?,
+                reader.u64()?,
+            ),
+            ordinal::SENT_FILE => {
+                Self::SentFile(prefix, reader.text()?, reader.hash()?, reader.u64()?)
+            }
             _ => return None,
         })
     }
@@ -377,7 +414,7 @@ fn column_key_name(column: Column) -> &'static str {
     }
 }
 
-/// Returns a column's number as encoded in keys. These numbers are frozen.
+/// Returns a column family's number as encoded in keys. These numbers are frozen.
 fn column_number(column: Column) -> u8 {
     match column {
         Column::Node => 0,
@@ -408,12 +445,12 @@ impl Writer {
         Self::replica(replica).u8(kind)
     }
 
-    pub(super) fn state(home: Home, kind: u8) -> Self {
-        Self::home(home).u8(kind)
+    pub(super) fn state(prefix: StatePrefix, kind: u8) -> Self {
+        Self::state_prefix(prefix).u8(kind)
     }
 
-    pub(super) fn home(home: Home) -> Self {
-        Self::replica(home.replica).u32(home.generation)
+    pub(super) fn state_prefix(prefix: StatePrefix) -> Self {
+        Self::replica(prefix.replica).u32(prefix.generation)
     }
 
     pub(super) fn replica(replica: ReplicaId) -> Self {
@@ -435,8 +472,8 @@ impl Writer {
         self
     }
 
-    /// Appends a NUL-terminated string. Identifiers are validated on input, because one with a NUL
-    /// byte could produce another identifier's key.
+    /// Appends a NUL-terminated string. Identifiers are validated on input, because an identifier
+    /// with a NUL byte could produce another identifier's key.
     pub(super) fn text(mut self, text: &str) -> Self {
         debug_assert!(!text.contains('\0'), "identifiers must not contain NUL");
         self.0.extend_from_slice(text.as_bytes());

@@ -13,31 +13,32 @@ mod ranges;
 #[cfg(test)]
 mod tests;
 
-use roost_base::types::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
 use roost_proto::v1::Status;
 
 pub use self::codec::KeyBytes;
 pub use self::ranges::{
     all_entries, blocks_of, contacts_of, dedup_entries_before, dedup_entries_of_day,
     dedup_entries_of_segment, dedup_usages, deleted_ranges, entries_of, entries_of_user,
-    expiry_until, former_devices_of, home_range, inbound_marks, is_user, is_write_once, items_of,
-    jobs_until, log_entries, media, media_of, memberships_of, outbox_heads, outbox_index_of,
-    outbox_of, receipts_of, replica_log_range, replica_state_range, replicas, rows_of_user,
-    senders, senders_of, series_of, time_ordered_rows, topics_of, trims, user_data_row, users,
+    expiry_until, former_devices_of, generation_range, inbound_marks, is_user, is_write_once,
+    items_of, jobs_until, log_entries, media, media_of, memberships_of, outbox_heads,
+    outbox_index_of, outbox_of, receipts_of, replica_log_range, replica_state_range, replicas,
+    rows_of_user, senders, senders_of, series_of, time_ordered_rows, topics_of, trims,
+    user_data_row, users,
 };
 use super::Column;
 
-/// The location of a replica's applied state: the replica and its state generation.
+/// The key prefix of a replica's applied state: the replica id and its state generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Home {
+pub struct StatePrefix {
     /// The replica.
     pub replica: ReplicaId,
     /// Incremented with every installed snapshot.
     pub generation: u32,
 }
 
-/// A key in the store. Each variant documents its column, layout, value and lifetime. `R` is the
-/// replica id (8 bytes), `G` is the generation (4 bytes), and `user` and other strings are
+/// A key in the store. Each variant documents its column family, layout, value and lifetime. `R` is
+/// the replica id (8 bytes), `G` is the generation (4 bytes), and `user` and other strings are
 /// NUL-terminated. `#user` is a [`UserHash`] (16 bytes): rows that refer to other users store only
 /// this hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,8 +47,8 @@ pub enum Key<'a> {
     Identity,
     /// Node, `2`: `storage.Plan`. Written once, when the cluster is created or joined.
     Plan,
-    /// Node, `3 R`: `storage.LocalReplica`. Never deleted, so that a former replica's id is never
-    /// mistaken for a new replica.
+    /// Node, `3 R`: `storage.LocalReplica`. Never deleted, so that a former replica is never
+    /// mistaken for a new one.
     Replica(ReplicaId),
     /// Node, `4`: the newest `storage.ClusterState` received. Overwritten.
     ClusterCache,
@@ -63,113 +64,115 @@ pub enum Key<'a> {
     Vote(ReplicaId),
     /// Log, `R 2`: the last purged log id (raft codec). Overwritten.
     Purged(ReplicaId),
-    /// Log, `R 3 index(8)`: a log entry (raft codec). Until purged or truncated.
+    /// Log, `R 3 index(8)`: a log entry (raft codec). Kept until purged or truncated.
     LogEntry(ReplicaId, u64),
 
     /// State, `R G 1`: `storage.Applied`. Overwritten by every batch.
-    Applied(Home),
+    Applied(StatePrefix),
     /// State, `R G 2`: last applied log id and membership (raft codec). Overwritten by every batch.
-    RaftState(Home),
-    /// State, `R G 3 user`: `storage.User`. Until the account is erased, when a `FormerAccount` row
-    /// replaces it.
-    User(Home, &'a str),
-    /// State, `R G 4 user seq(8)`: `storage.Entry`. Until every device has acknowledged it or it
-    /// expires.
-    Entry(Home, &'a str, u64),
+    RaftState(StatePrefix),
+    /// State, `R G 3 user`: `storage.User`. Kept until the account is erased, when a
+    /// `FormerAccount` row replaces it.
+    User(StatePrefix, &'a str),
+    /// State, `R G 4 user seq(8)`: `storage.Entry`. Kept until every device has acknowledged it or
+    /// it expires.
+    Entry(StatePrefix, &'a str, u64),
     /// State, `R G 5 due_ms(8) user`: empty. At most one per user (`User.expiry_due_ms`), and none
     /// for an empty queue.
-    Expiry(Home, u64, &'a str),
-    /// State, `R G 6 day(4) #sender device(4) segment(1) #recipient id`: `storage.DedupEntry`.
-    /// Until its day leaves the dedup window or newer ids from the same device evict it.
-    DedupEntry(Home, DedupKey<'a>),
-    /// State, `R G 7 #recipient #sender device(4)`: `storage.Sender`. Until its last day leaves the
-    /// dedup window.
-    Sender(Home, UserHash, UserHash, DeviceId),
+    Expiry(StatePrefix, u64, &'a str),
+    /// State, `R G 6 day(4) #sender device(4) segment(1) #recipient id`: `storage.DedupEntry`. Kept
+    /// until its day leaves the dedup window or newer ids from the same device evict it.
+    DedupEntry(StatePrefix, DedupKey<'a>),
+    /// State, `R G 7 #recipient #sender device(4)`: `storage.Sender`. Kept until the day of its
+    /// last use leaves the dedup window.
+    Sender(StatePrefix, UserHash, UserHash, DeviceId),
     /// State, `R G 8 #sender device(4)`: `storage.DedupUsage`. Same lifetime as `Sender`.
-    DedupUsage(Home, UserHash, DeviceId),
-    /// State, `R G 9 reader #sender`: `storage.ReadMarkRow`. While the reader's account exists.
-    ReadMark(Home, &'a str, UserHash),
-    /// State, `R G 10 user revision(8)`: `storage.ReceiptRow`. Until every device of the user has
-    /// acknowledged it.
-    Receipt(Home, &'a str, u64),
+    DedupUsage(StatePrefix, UserHash, DeviceId),
+    /// State, `R G 9 reader #sender`: `storage.ReadMarkRow`. Kept while the reader's account
+    /// exists.
+    ReadMark(StatePrefix, &'a str, UserHash),
+    /// State, `R G 10 user revision(8)`: `storage.ReceiptRow`. Kept until every device of the user
+    /// has acknowledged it.
+    Receipt(StatePrefix, &'a str, u64),
     /// State, `R G 11 user #peer status(1)`: `storage.Number`, the revision of the current
     /// watermark row. Deleted with that row.
-    ReceiptIndex(Home, &'a str, UserHash, Status),
-    /// State, `R G 12 destination(4) number(8)`: `storage.OutboxRow`. Until the destination has
-    /// committed it. Receipts and copies have separate destinations ([`ShardId::copy_outbox`]),
+    ReceiptIndex(StatePrefix, &'a str, UserHash, Status),
+    /// State, `R G 12 destination(4) number(8)`: `storage.OutboxRow`. Kept until the destination
+    /// has committed it. Receipts and copies have separate destinations ([`ShardId::copy_outbox`]),
     /// here and in the keys below.
-    Outbox(Home, ShardId, u64),
+    Outbox(StatePrefix, ShardId, u64),
     /// State, `R G 13 destination(4) #to #peer status(1)`: `storage.Number`, the number of the
     /// current watermark row. Deleted with that row.
-    OutboxIndex(Home, ShardId, UserHash, UserHash, Status),
+    OutboxIndex(StatePrefix, ShardId, UserHash, UserHash, Status),
     /// State, `R G 14 destination(4)`: `storage.OutboxHead`. Never deleted.
-    OutboxHead(Home, ShardId),
-    /// State, `R G 15 source(4)`: `storage.Number`, up to which the source's rows have been
-    /// applied. Never deleted.
-    InboundMark(Home, ShardId),
-    /// State, `R G 16 user`: empty. While entries that no device needs are pending deletion.
-    Trim(Home, &'a str),
+    OutboxHead(StatePrefix, ShardId),
+    /// State, `R G 15 source(4)`: `storage.Number`, the number of the last applied row from the
+    /// source. Never deleted.
+    InboundMark(StatePrefix, ShardId),
+    /// State, `R G 16 user`: empty. Exists while entries that no device needs are pending deletion.
+    Trim(StatePrefix, &'a str),
     /// State, `R G 17`: `storage.ClusterState`; meta shard only. Overwritten.
-    Cluster(Home),
-    /// State, `R G 18 recipient #holder`: `storage.QueueShare`. While the queue has entries that
-    /// count toward the holder's share.
-    QueueShare(Home, &'a str, UserHash),
-    /// State, `R G 19 user`: `storage.AccountRow`. While the account exists and the row is not
+    Cluster(StatePrefix),
+    /// State, `R G 18 recipient #holder`: `storage.QueueShare`. Exists while the queue has entries
+    /// that count toward the holder's share.
+    QueueShare(StatePrefix, &'a str, UserHash),
+    /// State, `R G 19 user`: `storage.AccountSettings`. Kept while the account exists and the row is not
     /// empty.
-    AccountRow(Home, &'a str),
-    /// State, `R G 20 user blocked`: empty. Until the user unblocks the other user; `User.blocked`
-    /// counts these rows.
-    Block(Home, &'a str, &'a str),
+    AccountSettings(StatePrefix, &'a str),
+    /// State, `R G 20 user blocked`: empty. Kept until the user unblocks the other user;
+    /// `User.blocked` counts these rows.
+    Block(StatePrefix, &'a str, &'a str),
     /// State, `R G 21 user device(4)`: `storage.FormerDevice`. The newest 32 per account are
     /// retained.
-    FormerDevice(Home, &'a str, DeviceId),
-    /// State, `R G 22 #user`: `storage.SignUp`. Until 24 hours after the last PIN request.
-    SignUp(Home, UserHash),
-    /// State, `R G 23 due_ms(8) number(8)`: `storage.Job`. Until the job completes.
-    Job(Home, u64, u64),
-    /// State, `R G 24 #user`: `storage.FormerAccount`. From the account's erasure until it is
-    /// recreated.
-    FormerAccount(Home, UserHash),
-    /// State, `R G 25 user contact`: `v1.Contact`, without the user id. Until the user removes the
-    /// contact; `AccountRow.contacts` and `AccountRow.subscription_requests` count these rows.
-    Contact(Home, &'a str, &'a str),
-    /// State, `R G 26 user`: `accounts.Profile`. While the account exists and the profile is not
-    /// empty.
-    Profile(Home, &'a str),
-    /// State, `R G 27 user topic`: `storage.TopicRow`. Until the user deletes the topic;
-    /// `AccountRow.topics` counts these rows.
-    Topic(Home, &'a str, &'a str),
-    /// State, `R G 28 user topic item`: `storage.ItemRow`. Until the item or its topic is deleted,
-    /// or newer items evict it; `TopicRow.items` counts these rows.
-    Item(Home, &'a str, &'a str, &'a str),
-    /// State, `R G 29 group`: `storage.GroupRow`. While the group has members.
-    Group(Home, &'a str),
-    /// State, `R G 30 group number`: `storage.MemberRow`. While the user is a member.
-    Member(Home, &'a str, u64),
-    /// State, `R G 31 group seq`: `storage.GroupReceipts`. For 30 days, and at most
-    /// [`TRACKED_MESSAGES_MAX`](crate::shard::groups::group_receipts::TRACKED_MESSAGES_MAX) per group.
-    GroupReceipts(Home, &'a str, u64),
-    /// State, `R G 32 user group`: `storage.MembershipRow`. While the user is a member.
-    Membership(Home, &'a str, &'a str),
-    /// State, `R G 33 user id`: `storage.Media`. Until the file expires or its owner deletes it;
-    /// `AccountRow.media_bytes` counts these rows.
-    Media(Home, &'a str, &'a str),
+    FormerDevice(StatePrefix, &'a str, DeviceId),
+    /// State, `R G 22 #user`: `storage.SignUp`. Kept until 24 hours after the last PIN request.
+    SignUp(StatePrefix, UserHash),
+    /// State, `R G 23 due_ms(8) number(8)`: `storage.Job`. Kept until the job completes.
+    Job(StatePrefix, u64, u64),
+    /// State, `R G 24 #user`: `storage.FormerAccount`. Exists from the account's erasure until the
+    /// account is recreated.
+    FormerAccount(StatePrefix, UserHash),
+    /// State, `R G 25 user contact`: `v1.Contact`, without the user id. Kept until the user removes
+    /// the contact; `AccountSettings.contacts` and `AccountSettings.subscription_requests` count these rows.
+    Contact(StatePrefix, &'a str, &'a str),
+    /// State, `R G 26 user`: `accounts.Profile`. Kept while the account exists and the profile is
+    /// not empty.
+    Profile(StatePrefix, &'a str),
+    /// State, `R G 27 user topic`: `storage.TopicRow`. Kept until the user deletes the topic;
+    /// `AccountSettings.topics` counts these rows.
+    Topic(StatePrefix, &'a str, &'a str),
+    /// State, `R G 28 user topic item`: `storage.ItemRow`. Kept until the item or its topic is
+    /// deleted, or newer items evict it; `TopicRow.items` counts these rows.
+    Item(StatePrefix, &'a str, &'a str, &'a str),
+    /// State, `R G 29 group`: `storage.GroupRow`. Exists while the group has members.
+    Group(StatePrefix, &'a str),
+    /// State, `R G 30 group number`: `storage.MemberRow`. Exists while the user is a member.
+    Member(StatePrefix, &'a str, u64),
+    /// State, `R G 31 group seq`: `storage.GroupReceipts`. Kept for 30 days, with at most
+    /// [`TRACKED_MESSAGES_MAX`](crate::shard::groups::group_receipts::TRACKED_MESSAGES_MAX) rows
+    /// per group.
+    GroupReceipts(StatePrefix, &'a str, u64),
+    /// State, `R G 32 user group`: `storage.MembershipRow`. Exists while the user is a member.
+    Membership(StatePrefix, &'a str, &'a str),
+    /// State, `R G 33 user id`: `storage.Media`. Kept until the file expires or its owner deletes
+    /// it; `AccountSettings.media_bytes` counts these rows.
+    Media(StatePrefix, &'a str, &'a str),
     /// State, `R G 34 user #conversation seq(8) is_edit(1)`: `storage.Number`, the queue seq of the
-    /// entry that holds the message with this seq in the conversation, or its latest edit. While
-    /// the entry is in the user's queue.
-    MessageIndex(Home, &'a str, UserHash, u64, bool),
+    /// entry that holds the message with this seq in the conversation, or its latest edit. Exists
+    /// while the entry is in the user's queue.
+    MessageIndex(StatePrefix, &'a str, UserHash, u64, bool),
     /// State, `R G 35 user #inviter`: `storage.Number`, the number of groups that this inviter has
-    /// added the user to. While it is nonzero.
-    InviterShare(Home, &'a str, UserHash),
+    /// added the user to. Exists while that number is nonzero.
+    InviterShare(StatePrefix, &'a str, UserHash),
     /// State, `R G 36 user #conversation seq(8)`: `storage.SentFile`, the file attached to the
-    /// user's message with this seq. While the file exists.
-    SentFile(Home, &'a str, UserHash, u64),
-    /// State, `R G 37 user`: `storage.Lookups`. From the user's first lookup until the account is
-    /// erased.
-    Lookups(Home, &'a str),
+    /// user's message with this seq. Kept while the file exists.
+    SentFile(StatePrefix, &'a str, UserHash, u64),
+    /// State, `R G 37 user`: `storage.Lookups`. Exists from the user's first lookup until the
+    /// account is erased.
+    Lookups(StatePrefix, &'a str),
     /// State, `R G 38 user page(8) #conversation seq(8)`: `storage.MessageId`, the id under which a
-    /// message is delivered to a webhook. For two pages of seqs.
-    MessageId(Home, &'a str, u64, UserHash, u64),
+    /// message is delivered to a webhook. Kept for two pages of seqs.
+    MessageId(StatePrefix, &'a str, u64, UserHash, u64),
 }
 
 /// The components of a dedup entry's key.

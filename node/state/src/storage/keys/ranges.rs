@@ -1,36 +1,37 @@
-//! Half-open key ranges for scans, deletions and purging. All are in the state column, except
-//! [`replicas`] and [`deleted_ranges`] (node column) and those with `log` in their name.
+//! Half-open key ranges for scans, deletions and purging. All ranges are in the state column
+//! family, except [`replicas`] and [`deleted_ranges`] (node column family) and those with `log` in
+//! their name.
 
 use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use roost_base::types::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
 
 use super::codec::{Writer, ordinal};
-use super::{Home, Key};
+use super::{Key, StatePrefix};
 
 /// Length of the replica id and generation that precede the kind.
-const HOME_BYTES: usize = size_of::<u64>() + size_of::<u32>();
+const STATE_PREFIX_BYTES: usize = size_of::<u64>() + size_of::<u32>();
 
-/// Node column: every replica that is or was on this node.
+/// Node column family: every replica that is or was on this node.
 #[must_use]
 pub fn replicas() -> Range<Bytes> {
-    prefix(Writer::node(ordinal::REPLICA))
+    prefix_range(Writer::node(ordinal::REPLICA))
 }
 
-/// Node column: deleted ranges whose rows may still be in files.
+/// Node column family: deleted ranges whose rows may still be in files.
 #[must_use]
 pub fn deleted_ranges() -> Range<Bytes> {
-    prefix(Writer::node(ordinal::DELETED_RANGE))
+    prefix_range(Writer::node(ordinal::DELETED_RANGE))
 }
 
-/// Log column: vote, purge marker and log of a replica.
+/// Log column family: the vote, purge marker and log of a replica.
 #[must_use]
 pub fn replica_log_range(replica: ReplicaId) -> Range<Bytes> {
-    prefix(Writer::replica(replica))
+    prefix_range(Writer::replica(replica))
 }
 
-/// Log column: entries with these indexes.
+/// Log column family: the entries with these indexes.
 #[must_use]
 pub fn log_entries(replica: ReplicaId, indexes: Range<u64>) -> Range<Bytes> {
     Key::LogEntry(replica, indexes.start).encode()..Key::LogEntry(replica, indexes.end).encode()
@@ -39,42 +40,42 @@ pub fn log_entries(replica: ReplicaId, indexes: Range<u64>) -> Range<Bytes> {
 /// All state of a replica, in all generations.
 #[must_use]
 pub fn replica_state_range(replica: ReplicaId) -> Range<Bytes> {
-    prefix(Writer::replica(replica))
+    prefix_range(Writer::replica(replica))
 }
 
 /// All state of a replica in one generation.
 #[must_use]
-pub fn home_range(home: Home) -> Range<Bytes> {
-    prefix(Writer::home(home))
+pub fn generation_range(prefix: StatePrefix) -> Range<Bytes> {
+    prefix_range(Writer::state_prefix(prefix))
 }
 
 /// Users in order, from the start or after a given user.
 #[must_use]
-pub fn users(home: Home, after: Option<&str>) -> Range<Bytes> {
-    let all = prefix(Writer::state(home, ordinal::USER));
+pub fn users(prefix: StatePrefix, after: Option<&str>) -> Range<Bytes> {
+    let full_range = prefix_range(Writer::state(prefix, ordinal::USER));
     match after {
-        Some(user) => successor(Writer::state(home, ordinal::USER).text(user))..all.end,
-        None => all,
+        Some(user) => successor(Writer::state(prefix, ordinal::USER).text(user))..full_range.end,
+        None => full_range,
     }
 }
 
 /// A user's entries with these seqs.
 #[must_use]
-pub fn entries_of(home: Home, user: &str, seqs: Range<u64>) -> Range<Bytes> {
-    Key::Entry(home, user, seqs.start).encode()..Key::Entry(home, user, seqs.end).encode()
+pub fn entries_of(prefix: StatePrefix, user: &str, seqs: Range<u64>) -> Range<Bytes> {
+    Key::Entry(prefix, user, seqs.start).encode()..Key::Entry(prefix, user, seqs.end).encode()
 }
 
 /// All entries of a user.
 #[must_use]
-pub fn entries_of_user(home: Home, user: &str) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::ENTRY).text(user))
+pub fn entries_of_user(prefix: StatePrefix, user: &str) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::ENTRY).text(user))
 }
 
 /// Whether this key's row is written once and deleted once: an entry, a receipt or an outbox row.
 /// Their numbers are never reused, and the state machine never overwrites them.
 #[must_use]
 pub fn is_write_once(key: &[u8]) -> bool {
-    let kind = key.get(HOME_BYTES);
+    let kind = key.get(STATE_PREFIX_BYTES);
     kind.is_some_and(|kind| [ordinal::ENTRY, ordinal::RECEIPT, ordinal::OUTBOX].contains(kind))
 }
 
@@ -86,12 +87,12 @@ pub fn series_of(key: &Bytes) -> Option<Range<Bytes>> {
     is_write_once(key).then(|| key.slice(..start)..prefix_end(&key[..start]))
 }
 
-/// Returns a range of just this key if its kind of row identifies a user in its key or value and
-/// may be deleted before that user's account: a block, contact, topic, published item, group
-/// member, membership, file or job.
+/// Returns a range containing only this key if the row identifies a user in its key or value and
+/// may be deleted before that user's account is. This applies to blocks, contacts, topics,
+/// published items, group members, memberships, files and jobs.
 #[must_use]
 pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
-    let kind = key.get(HOME_BYTES)?;
+    let kind = key.get(STATE_PREFIX_BYTES)?;
     let kinds = [
         ordinal::BLOCK,
         ordinal::CONTACT,
@@ -110,7 +111,7 @@ pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
 /// All rows stored under a user's id, starting with the user row. **Every kind of row that belongs
 /// to a user must be in this list**: account erasure deletes these ranges, and exports read them.
 #[must_use]
-pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 24] {
+pub fn rows_of_user(prefix: StatePrefix, user: &str) -> [Range<Bytes>; 24] {
     [
         ordinal::USER,
         ordinal::ENTRY,
@@ -137,21 +138,21 @@ pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 24] {
         ordinal::LOOKUPS,
         ordinal::MESSAGE_ID,
     ]
-    .map(|kind| prefix(Writer::state(home, kind).text(user)))
+    .map(|kind| prefix_range(Writer::state(prefix, kind).text(user)))
 }
 
 /// Whether `key` belongs to a user row.
 #[must_use]
 pub fn is_user(key: &[u8]) -> bool {
-    key.get(HOME_BYTES) == Some(&ordinal::USER)
+    key.get(STATE_PREFIX_BYTES) == Some(&ordinal::USER)
 }
 
-/// All expiry rows and jobs of the state that contains this key. Their keys start with a timestamp
-/// and may refer to any user.
+/// All expiry rows and jobs with the same state prefix as this key. Their keys start with a
+/// timestamp and may refer to any user.
 #[must_use]
 pub fn time_ordered_rows(key: &[u8]) -> [Range<Bytes>; 2] {
     [ordinal::EXPIRY, ordinal::JOB].map(|kind| {
-        let start = [&key[..HOME_BYTES], &[kind]].concat();
+        let start = [&key[..STATE_PREFIX_BYTES], &[kind]].concat();
         let end = prefix_end(&start);
         start.into()..end
     })
@@ -159,44 +160,44 @@ pub fn time_ordered_rows(key: &[u8]) -> [Range<Bytes>; 2] {
 
 /// All entries of all users.
 #[must_use]
-pub fn all_entries(home: Home) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::ENTRY))
+pub fn all_entries(prefix: StatePrefix) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::ENTRY))
 }
 
 /// Expiry rows due at or before `due_ms`.
 #[must_use]
-pub fn expiry_until(home: Home, due_ms: u64) -> Range<Bytes> {
-    let all = prefix(Writer::state(home, ordinal::EXPIRY));
+pub fn expiry_until(prefix: StatePrefix, due_ms: u64) -> Range<Bytes> {
+    let full_range = prefix_range(Writer::state(prefix, ordinal::EXPIRY));
     match due_ms.checked_add(1) {
-        Some(end) => all.start..Writer::state(home, ordinal::EXPIRY).u64(end).finish(),
-        None => all,
+        Some(end) => full_range.start..Writer::state(prefix, ordinal::EXPIRY).u64(end).finish(),
+        None => full_range,
     }
 }
 
 /// Dedup entries of one day.
 #[must_use]
-pub fn dedup_entries_of_day(home: Home, day: u32) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::DEDUP_ENTRY).u32(day))
+pub fn dedup_entries_of_day(prefix: StatePrefix, day: u32) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::DEDUP_ENTRY).u32(day))
 }
 
 /// Dedup entries of all days before `day`.
 #[must_use]
-pub fn dedup_entries_before(home: Home, day: u32) -> Range<Bytes> {
-    let kind = || Writer::state(home, ordinal::DEDUP_ENTRY);
+pub fn dedup_entries_before(prefix: StatePrefix, day: u32) -> Range<Bytes> {
+    let kind = || Writer::state(prefix, ordinal::DEDUP_ENTRY);
     kind().finish()..kind().u32(day).finish()
 }
 
 /// Dedup entries in one segment of a sender device, which are deleted together.
 #[must_use]
 pub fn dedup_entries_of_segment(
-    home: Home,
+    prefix: StatePrefix,
     day: u32,
     sender: UserHash,
     device: DeviceId,
     segment: u8,
 ) -> Range<Bytes> {
-    prefix(
-        Writer::state(home, ordinal::DEDUP_ENTRY)
+    prefix_range(
+        Writer::state(prefix, ordinal::DEDUP_ENTRY)
             .u32(day)
             .hash(sender)
             .u32(device.0)
@@ -206,132 +207,132 @@ pub fn dedup_entries_of_segment(
 
 /// All sender rows.
 #[must_use]
-pub fn senders(home: Home) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::SENDER))
+pub fn senders(prefix: StatePrefix) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::SENDER))
 }
 
 /// The sender rows of all of one sender's devices for one recipient.
 #[must_use]
-pub fn senders_of(home: Home, recipient: UserHash, sender: UserHash) -> Range<Bytes> {
-    let rows = Writer::state(home, ordinal::SENDER);
-    prefix(rows.hash(recipient).hash(sender))
+pub fn senders_of(prefix: StatePrefix, recipient: UserHash, sender: UserHash) -> Range<Bytes> {
+    let rows = Writer::state(prefix, ordinal::SENDER);
+    prefix_range(rows.hash(recipient).hash(sender))
 }
 
 /// The dedup usage rows of all sender devices.
 #[must_use]
-pub fn dedup_usages(home: Home) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::DEDUP_USAGE))
+pub fn dedup_usages(prefix: StatePrefix) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::DEDUP_USAGE))
 }
 
 /// A user's receipts after a revision.
 #[must_use]
-pub fn receipts_of(home: Home, user: &str, after_revision: u64) -> Range<Bytes> {
-    let of_user = || Writer::state(home, ordinal::RECEIPT).text(user);
-    successor(of_user().u64(after_revision))..prefix(of_user()).end
+pub fn receipts_of(prefix: StatePrefix, user: &str, after_revision: u64) -> Range<Bytes> {
+    let user_prefix = || Writer::state(prefix, ordinal::RECEIPT).text(user);
+    successor(user_prefix().u64(after_revision))..prefix_range(user_prefix()).end
 }
 
 /// A destination's outbox rows, starting at `from_number`.
 #[must_use]
-pub fn outbox_of(home: Home, destination: ShardId, from_number: u64) -> Range<Bytes> {
-    let of_destination = prefix(Writer::state(home, ordinal::OUTBOX).u32(destination.0));
-    Key::Outbox(home, destination, from_number).encode()..of_destination.end
+pub fn outbox_of(prefix: StatePrefix, destination: ShardId, from_number: u64) -> Range<Bytes> {
+    let destination_range = prefix_range(Writer::state(prefix, ordinal::OUTBOX).u32(destination.0));
+    Key::Outbox(prefix, destination, from_number).encode()..destination_range.end
 }
 
 /// The watermark index of a destination's outbox rows.
 #[must_use]
-pub fn outbox_index_of(home: Home, destination: ShardId) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::OUTBOX_INDEX).u32(destination.0))
+pub fn outbox_index_of(prefix: StatePrefix, destination: ShardId) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::OUTBOX_INDEX).u32(destination.0))
 }
 
 /// The heads of all destinations that have ever had outbox rows.
 #[must_use]
-pub fn outbox_heads(home: Home) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::OUTBOX_HEAD))
+pub fn outbox_heads(prefix: StatePrefix) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::OUTBOX_HEAD))
 }
 
 /// The inbound marks, which hold the last applied row number of each source.
 #[must_use]
-pub fn inbound_marks(home: Home) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::INBOUND_MARK))
+pub fn inbound_marks(prefix: StatePrefix) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::INBOUND_MARK))
 }
 
 /// Users with entries pending deletion.
 #[must_use]
-pub fn trims(home: Home) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::TRIM))
+pub fn trims(prefix: StatePrefix) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::TRIM))
 }
 
 /// The users that a user has blocked.
 #[must_use]
-pub fn blocks_of(home: Home, user: &str) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::BLOCK).text(user))
+pub fn blocks_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::BLOCK).text(user))
 }
 
 /// A user's contact list.
 #[must_use]
-pub fn contacts_of(home: Home, user: &str) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::CONTACT).text(user))
+pub fn contacts_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::CONTACT).text(user))
 }
 
 /// The topics that a user publishes.
 #[must_use]
-pub fn topics_of(home: Home, user: &str) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::TOPIC).text(user))
+pub fn topics_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::TOPIC).text(user))
 }
 
 /// The groups that a user belongs to.
 #[must_use]
-pub fn memberships_of(home: Home, user: &str) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::MEMBERSHIP).text(user))
+pub fn memberships_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::MEMBERSHIP).text(user))
 }
 
 /// The files of all users, from the start or after a given (user, id).
 #[must_use]
-pub fn media(home: Home, after: Option<(&str, &str)>) -> Range<Bytes> {
-    let all = prefix(Writer::state(home, ordinal::MEDIA));
+pub fn media(prefix: StatePrefix, after: Option<(&str, &str)>) -> Range<Bytes> {
+    let full_range = prefix_range(Writer::state(prefix, ordinal::MEDIA));
     match after {
         Some((user, id)) => {
-            successor(Writer::state(home, ordinal::MEDIA).text(user).text(id))..all.end
+            successor(Writer::state(prefix, ordinal::MEDIA).text(user).text(id))..full_range.end
         }
-        None => all,
+        None => full_range,
     }
 }
 
 /// A user's files after the given id.
 #[must_use]
-pub fn media_of(home: Home, user: &str, after: &str) -> Range<Bytes> {
-    let of_user = || Writer::state(home, ordinal::MEDIA).text(user);
-    let all = prefix(of_user());
+pub fn media_of(prefix: StatePrefix, user: &str, after: &str) -> Range<Bytes> {
+    let user_prefix = || Writer::state(prefix, ordinal::MEDIA).text(user);
+    let full_range = prefix_range(user_prefix());
     match after {
-        "" => all,
-        id => successor(of_user().text(id))..all.end,
+        "" => full_range,
+        id => successor(user_prefix().text(id))..full_range.end,
     }
 }
 
 /// The items of one topic.
 #[must_use]
-pub fn items_of(home: Home, user: &str, topic: &str) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::ITEM).text(user).text(topic))
+pub fn items_of(prefix: StatePrefix, user: &str, topic: &str) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::ITEM).text(user).text(topic))
 }
 
 /// The former devices of a user.
 #[must_use]
-pub fn former_devices_of(home: Home, user: &str) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::FORMER_DEVICE).text(user))
+pub fn former_devices_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::FORMER_DEVICE).text(user))
 }
 
 /// Jobs due at or before `due_ms`.
 #[must_use]
-pub fn jobs_until(home: Home, due_ms: u64) -> Range<Bytes> {
-    let all = prefix(Writer::state(home, ordinal::JOB));
+pub fn jobs_until(prefix: StatePrefix, due_ms: u64) -> Range<Bytes> {
+    let full_range = prefix_range(Writer::state(prefix, ordinal::JOB));
     match due_ms.checked_add(1) {
-        Some(end) => all.start..Writer::state(home, ordinal::JOB).u64(end).finish(),
-        None => all,
+        Some(end) => full_range.start..Writer::state(prefix, ordinal::JOB).u64(end).finish(),
+        None => full_range,
     }
 }
 
 /// All keys with this prefix.
-fn prefix(start: Writer) -> Range<Bytes> {
+fn prefix_range(start: Writer) -> Range<Bytes> {
     let start = start.finish();
     let end = prefix_end(&start);
     start..end
@@ -354,7 +355,7 @@ fn successor(key: Writer) -> Bytes {
     key.u8(0).finish()
 }
 
-/// Returns a key greater than all real keys, whose ordinal is never 0xff.
+/// Returns a key greater than all real keys. This works because no ordinal is 0xff.
 fn max_key() -> Bytes {
     let mut end = BytesMut::new();
     end.put_bytes(u8::MAX, 16);

@@ -10,7 +10,7 @@ use roost_proto::v1::Status;
 use super::*;
 use crate::storage::{Column, Error};
 
-const HOME: Home = Home {
+const STATE_PREFIX: StatePrefix = StatePrefix {
     replica: ReplicaId(0x0102),
     generation: 3,
 };
@@ -35,7 +35,7 @@ fn layouts_are_frozen() {
         recipient: hash("r"),
         id: "i",
     };
-    let (r, h) = (HOME.replica, HOME);
+    let (r, h) = (STATE_PREFIX.replica, STATE_PREFIX);
     let golden: [(Key<'_>, &str); 47] = [
         (Key::Identity, "01"),
         (Key::Plan, "02"),
@@ -110,7 +110,10 @@ fn layouts_are_frozen() {
             Key::FormerAccount(h, hash("u")),
             "0000000000000102 00000003 18 75000000000000000000000000000000",
         ),
-        (Key::AccountRow(h, "u"), "0000000000000102 00000003 13 7500"),
+        (
+            Key::AccountSettings(h, "u"),
+            "0000000000000102 00000003 13 7500",
+        ),
         (
             Key::Block(h, "u", "b"),
             "0000000000000102 00000003 14 7500 6200",
@@ -187,7 +190,7 @@ fn layouts_are_frozen() {
 
 #[test]
 fn malformed_keys_are_rejected() {
-    let entry = Key::Entry(HOME, "u", 9).encode();
+    let entry = Key::Entry(STATE_PREFIX, "u", 9).encode();
     for end in 0..entry.len() {
         let key = Key::decode(Column::State, &entry[..end]);
         assert!(matches!(key, Err(Error::Corrupt { .. })), "{end}");
@@ -201,7 +204,7 @@ fn malformed_keys_are_rejected() {
 #[derive(Clone, Debug)]
 struct Parts {
     kind: u8,
-    home: Home,
+    prefix: StatePrefix,
     texts: [String; 3],
     number: u64,
     small: u32,
@@ -213,7 +216,7 @@ const KINDS: u8 = 47;
 
 impl Parts {
     fn key(&self) -> Key<'_> {
-        let (h, r) = (self.home, self.home.replica);
+        let (h, r) = (self.prefix, self.prefix.replica);
         let [a, b, c] = self.texts.each_ref().map(String::as_str);
         let shard = ShardId(self.small);
         match self.kind {
@@ -254,7 +257,7 @@ impl Parts {
             24 => Key::Cluster(h),
             25 => Key::DeletedRange(Column::Log, a.as_bytes()),
             26 => Key::QueueShare(h, a, hash(b)),
-            27 => Key::AccountRow(h, a),
+            27 => Key::AccountSettings(h, a),
             28 => Key::Block(h, a, b),
             29 => Key::FormerDevice(h, a, self.device),
             30 => Key::SignUp(h, hash(a)),
@@ -291,8 +294,8 @@ enum Part<'a> {
 
 fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
     use Part::{Bytes as B, Number as N, Text as T, User as U};
-    let state = |home: Home, kind: u64, rest: Vec<Part<'a>>| {
-        let head = [N(home.replica.0), N(home.generation.into()), N(kind)];
+    let state = |prefix: StatePrefix, kind: u64, rest: Vec<Part<'a>>| {
+        let head = [N(prefix.replica.0), N(prefix.generation.into()), N(kind)];
         head.into_iter().chain(rest).collect()
     };
     let status = |status: Status| N(i32::from(status) as u64);
@@ -335,7 +338,7 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::Trim(h, a) => state(h, 16, vec![T(a)]),
         Key::Cluster(h) => state(h, 17, vec![]),
         Key::QueueShare(h, a, b) => state(h, 18, vec![T(a), U(b)]),
-        Key::AccountRow(h, a) => state(h, 19, vec![T(a)]),
+        Key::AccountSettings(h, a) => state(h, 19, vec![T(a)]),
         Key::Block(h, a, b) => state(h, 20, vec![T(a), T(b)]),
         Key::FormerDevice(h, a, d) => state(h, 21, vec![T(a), N(d.0.into())]),
         Key::SignUp(h, a) => state(h, 22, vec![U(a)]),
@@ -358,13 +361,13 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
     }
 }
 
-/// Generates mostly a few distinct or extreme values, because ordering and range bugs appear
-/// between keys with a long common prefix.
+/// Generates key components, mostly from a small set of ordinary or extreme values, because
+/// ordering and range bugs appear between keys with a long common prefix.
 fn parts() -> impl Strategy<Value = Parts> {
     let text = || prop_oneof![3 => "[ab]{0,3}", 1 => "\\PC{0,8}", 1 => Just("\u{1}".to_owned())];
     let number = || prop_oneof![3 => 0..3_u64, 1 => Just(u64::MAX), 1 => Just(u64::MAX - 1), 1 => any::<u64>()];
     let small = || prop_oneof![3 => 0..3_u32, 1 => Just(u32::MAX), 1 => any::<u32>()];
-    let home = (number(), small()).prop_map(|(replica, generation)| Home {
+    let prefix = (number(), small()).prop_map(|(replica, generation)| StatePrefix {
         replica: ReplicaId(replica),
         generation,
     });
@@ -378,32 +381,34 @@ fn parts() -> impl Strategy<Value = Parts> {
     ]);
     (
         0..KINDS,
-        home,
+        prefix,
         [text(), text(), text()],
         number(),
         small(),
         small(),
         status,
     )
-        .prop_map(|(kind, home, texts, number, small, device, status)| Parts {
-            kind,
-            home,
-            texts,
-            number,
-            small,
-            device: DeviceId(device),
-            status,
-        })
+        .prop_map(
+            |(kind, prefix, texts, number, small, device, status)| Parts {
+                kind,
+                prefix,
+                texts,
+                number,
+                small,
+                device: DeviceId(device),
+                status,
+            },
+        )
 }
 
-/// Generates two keys, usually with the same kind and home.
+/// Generates two keys, usually with the same kind and state prefix.
 fn pair() -> impl Strategy<Value = (Parts, Parts)> {
     (parts(), parts(), any::<[bool; 4]>()).prop_map(|(one, mut other, same)| {
         if same[0] || same[1] {
             other.kind = one.kind;
         }
         if same[2] || same[3] {
-            other.home = one.home;
+            other.prefix = one.prefix;
         }
         (one, other)
     })
@@ -448,7 +453,7 @@ proptest! {
     /// documentation covers it.
     #[test]
     fn ranges_contain_exactly_the_documented_keys((one, other) in pair()) {
-        let (h, r) = (one.home, one.home.replica);
+        let (h, r) = (one.prefix, one.prefix.replica);
         let [a, b, _] = one.texts.each_ref().map(String::as_str);
         let (n, small, device) = (one.number, one.small, one.device);
         let up_to = n.saturating_add(2);
@@ -457,9 +462,9 @@ proptest! {
         let column = key.column();
         let replica_of = match Key::decode(column, &bytes).unwrap() {
             Key::Vote(x) | Key::Purged(x) | Key::LogEntry(x, _) => Some(x),
-            _ => (column == Column::State).then_some(other.home.replica),
+            _ => (column == Column::State).then_some(other.prefix.replica),
         };
-        let in_home = column == Column::State && other.home == h;
+        let in_home = column == Column::State && other.prefix == h;
         let checks = [
             (Column::Node, replicas(), matches!(key, Key::Replica(_))),
             (Column::Node, deleted_ranges(), matches!(key, Key::DeletedRange(..))),
@@ -467,7 +472,7 @@ proptest! {
             (Column::Log, log_entries(r, n..up_to),
                 matches!(key, Key::LogEntry(x, i) if x == r && (n..up_to).contains(&i))),
             (Column::State, replica_state_range(r), replica_of == Some(r)),
-            (Column::State, home_range(h), in_home),
+            (Column::State, generation_range(h), in_home),
             (Column::State, users(h, None), in_home && matches!(key, Key::User(..))),
             (Column::State, users(h, Some(a)), in_home && matches!(key, Key::User(_, u) if u > a)),
             (Column::State, entries_of(h, a, n..up_to),
@@ -508,7 +513,7 @@ proptest! {
             prop_assert!(of_user.is_sorted_by(|one, next| one.end <= next.start));
             let is_of_user = in_home && match key {
                 Key::User(_, u) | Key::Entry(_, u, _) | Key::ReadMark(_, u, _) | Key::Receipt(_, u, _)
-                | Key::ReceiptIndex(_, u, ..) | Key::Trim(_, u) | Key::QueueShare(_, u, _) | Key::AccountRow(_, u)
+                | Key::ReceiptIndex(_, u, ..) | Key::Trim(_, u) | Key::QueueShare(_, u, _) | Key::AccountSettings(_, u)
                 | Key::Block(_, u, _) | Key::FormerDevice(_, u, _) | Key::Contact(_, u, _) | Key::Profile(_, u)
                 | Key::Topic(_, u, _) | Key::Item(_, u, ..) | Key::Group(_, u) | Key::Member(_, u, _)
                 | Key::GroupReceipts(_, u, _) | Key::Membership(_, u, _) | Key::Media(_, u, _) | Key::MessageIndex(_, u, ..)

@@ -35,7 +35,7 @@ struct Cost {
     misplaced: usize,
     /// Sum of the squared replica counts over all shards and outer zones.
     outer_crowding: usize,
-    /// The same sum over the zones themselves.
+    /// Sum of the squared replica counts over all shards and zones.
     crowding: usize,
     /// Sum of the squared replica counts of the nodes.
     imbalance: usize,
@@ -43,8 +43,8 @@ struct Cost {
 
 impl TestCluster {
     /// Creates a newly bootstrapped cluster.
-    fn bootstrap(nodes: Vec<Node>, shards: u32, copies: usize) -> Self {
-        let placements = initial_placement(&nodes, shards, copies as u32);
+    fn bootstrap(nodes: Vec<Node>, shards: u32, replication_factor: usize) -> Self {
+        let placements = initial_placement(&nodes, shards, replication_factor as u32);
         let shards = placements.iter().map(|shard| Shard {
             shard: ShardId(shard.shard),
             replicas: shard
@@ -60,7 +60,7 @@ impl TestCluster {
             nodes,
             shards,
             active_moves: Vec::new(),
-            replication_factor: copies,
+            replication_factor,
             moves_per_node: 2,
         }
     }
@@ -84,19 +84,21 @@ impl TestCluster {
         node.state = state;
     }
 
-    fn finish_move(&mut self, at: usize) {
-        let finished = self.active_moves.swap_remove(at);
+    fn finish_move(&mut self, index: usize) {
+        let finished_move = self.active_moves.swap_remove(index);
         self.last_replica += 1;
         let mut shards = self.shards.iter_mut();
-        let shard = shards.find(|shard| shard.shard == finished.shard).unwrap();
-        shard.finish_move(&finished, ReplicaId(self.last_replica));
+        let shard = shards
+            .find(|shard| shard.shard == finished_move.shard)
+            .unwrap();
+        shard.finish_move(&finished_move, ReplicaId(self.last_replica));
     }
 
     /// Starts every action that may start now. Returns whether there were any.
     fn step(&mut self) -> bool {
-        let cancelled = next_cancellations(&self.input());
+        let canceled_moves = next_cancellations(&self.input());
         self.active_moves
-            .retain(|planned| !cancelled.contains(planned));
+            .retain(|planned_move| !canceled_moves.contains(planned_move));
         let leaders = next_leaders(&self.input());
         for (id, replica) in &leaders {
             let mut shards = self.shards.iter_mut();
@@ -106,13 +108,13 @@ impl TestCluster {
                 .prefer_leader(*replica);
         }
         let moves = next_moves(&self.input());
-        for (planned, reason) in &moves {
-            self.check_move(planned, *reason);
+        for (planned_move, reason) in &moves {
+            self.check_move(planned_move, *reason);
             let before = self.cost();
-            self.active_moves.push(*planned);
-            assert!(self.cost() < before, "{planned:?} {reason:?} {self:?}");
+            self.active_moves.push(*planned_move);
+            assert!(self.cost() < before, "{planned_move:?} {reason:?} {self:?}");
         }
-        !(cancelled.is_empty() && leaders.is_empty() && moves.is_empty())
+        !(canceled_moves.is_empty() && leaders.is_empty() && moves.is_empty())
     }
 
     /// Starts and finishes moves until there is nothing left to do.
@@ -124,7 +126,7 @@ impl TestCluster {
         }
     }
 
-    /// Returns a node's outer zone and zone. A node without a zone forms its own.
+    /// Returns a node's outer zone and zone. A node without a zone forms its own zone.
     fn zone(&self, node: NodeId) -> (String, String) {
         let zone = match self.node(node).zone.as_str() {
             "" => node.to_string(),
@@ -138,9 +140,9 @@ impl TestCluster {
     fn colocated<'a>(
         &self,
         nodes: impl Iterator<Item = &'a NodeId> + Clone,
-        of: NodeId,
+        reference_node: NodeId,
     ) -> (usize, usize) {
-        let (outer, zone) = self.zone(of);
+        let (outer, zone) = self.zone(reference_node);
         let zones = nodes.map(|node| self.zone(*node));
         (
             zones.clone().filter(|other| other.0 == outer).count(),
@@ -149,8 +151,9 @@ impl TestCluster {
     }
 
     fn targets(&self) -> impl Iterator<Item = &Node> {
-        let takes = |node: &&Node| node.state == AdminState::Serving && node.accepts_replicas;
-        self.nodes.iter().filter(takes)
+        let accepts_replicas =
+            |node: &&Node| node.state == AdminState::Serving && node.accepts_replicas;
+        self.nodes.iter().filter(accepts_replicas)
     }
 
     /// Returns the shards as they will be once all moves have finished.
@@ -187,19 +190,19 @@ impl TestCluster {
     }
 
     /// Checks the invariants for a move that is about to start.
-    fn check_move(&self, planned: &Move, reason: Reason) {
-        let context = || format!("{planned:?} {reason:?} {self:?}");
-        let of_shard = |other: &Move| other.shard == planned.shard;
+    fn check_move(&self, planned_move: &Move, reason: Reason) {
+        let context = || format!("{planned_move:?} {reason:?} {self:?}");
+        let of_shard = |other: &Move| other.shard == planned_move.shard;
         assert!(!self.active_moves.iter().any(of_shard), "{}", context());
         let shard = self
             .shards
             .iter()
-            .find(|s| s.shard == planned.shard)
+            .find(|s| s.shard == planned_move.shard)
             .unwrap();
         let has_replica = |node: NodeId| shard.replicas.iter().any(|entry| entry.1 == node);
-        assert!(!has_replica(planned.to), "{}", context());
+        assert!(!has_replica(planned_move.to), "{}", context());
         assert!(
-            self.targets().any(|node| node.id == planned.to),
+            self.targets().any(|node| node.id == planned_move.to),
             "{}",
             context()
         );
@@ -207,9 +210,9 @@ impl TestCluster {
         let others = shard
             .replicas
             .iter()
-            .filter(|entry| Some(entry.0) != planned.from);
+            .filter(|entry| Some(entry.0) != planned_move.from);
         let others: Vec<NodeId> = others.map(|entry| entry.1).collect();
-        let crowding = self.colocated(others.iter(), planned.to);
+        let crowding = self.colocated(others.iter(), planned_move.to);
         let zones: BTreeSet<String> = self.targets().map(|node| self.zone(node.id).0).collect();
         assert!(
             crowding.0 == 0 || zones.len() < self.replication_factor,
@@ -229,15 +232,15 @@ impl TestCluster {
                 .iter()
                 .filter(|other| self.is_available(other.shard))
         };
-        let incoming = active_moves().filter(|other| other.to == planned.to);
+        let incoming = active_moves().filter(|other| other.to == planned_move.to);
         assert!(incoming.count() < self.moves_per_node, "{}", context());
-        let source = |of: &Move| {
-            let mut copies = self.shards.iter().flat_map(|shard| &shard.replicas);
-            copies
-                .find(|entry| Some(entry.0) == of.from)
+        let source = |active_move: &Move| {
+            let mut replicas = self.shards.iter().flat_map(|shard| &shard.replicas);
+            replicas
+                .find(|entry| Some(entry.0) == active_move.from)
                 .map(|entry| entry.1)
         };
-        let from = source(planned);
+        let from = source(planned_move);
         let state = from.map(|from| self.node(from).state);
         let expected = match reason {
             Reason::Lost => Some(AdminState::Lost),
@@ -278,17 +281,17 @@ impl TestCluster {
                 nodes.len() >= self.replication_factor && !nodes.iter().any(is_departing);
             let has_target = self.targets().any(|node| !nodes.contains(&node.id));
             assert!(is_healthy || !has_target, "{shard:?} {self:?}");
-            // No single move may be left that improves the balance without crowding a zone.
+            // No remaining move may improve the balance without crowding a zone.
             for from in nodes
                 .iter()
                 .filter(|node| self.node(**node).state == AdminState::Serving)
             {
                 let others = nodes.iter().filter(|other| *other != from);
                 for to in self.targets().filter(|to| !nodes.contains(&to.id)) {
-                    let crowds = self.colocated(others.clone(), to.id)
+                    let adds_crowding = self.colocated(others.clone(), to.id)
                         > self.colocated(others.clone(), *from);
                     assert!(
-                        crowds || loads[from] < loads[&to.id] + 2,
+                        adds_crowding || loads[from] < loads[&to.id] + 2,
                         "{from} {to:?} {self:?}"
                     );
                 }
@@ -299,14 +302,14 @@ impl TestCluster {
             .iter()
             .filter(|node| node.state == AdminState::Leaving);
         for node in leaving {
-            let is_free = removal_blocker(&self.input(), node.id).is_none();
-            assert_eq!(is_free, self.is_empty(node.id), "{self:?}");
+            let is_removable = removal_blocker(&self.input(), node.id).is_none();
+            assert_eq!(is_removable, self.is_empty(node.id), "{self:?}");
         }
     }
 
     fn is_empty(&self, node: NodeId) -> bool {
-        let mut copies = self.shards.iter().flat_map(|shard| &shard.replicas);
-        copies.all(|entry| entry.1 != node)
+        let mut replicas = self.shards.iter().flat_map(|shard| &shard.replicas);
+        replicas.all(|entry| entry.1 != node)
     }
 
     /// Checks the preferred leaders of a converged cluster.
@@ -315,16 +318,17 @@ impl TestCluster {
             .nodes
             .iter()
             .filter(|n| n.state == AdminState::Serving && n.can_lead);
-        let mut leads: BTreeMap<NodeId, usize> = eligible.map(|node| (node.id, 0)).collect();
+        let mut leader_counts: BTreeMap<NodeId, usize> =
+            eligible.map(|node| (node.id, 0)).collect();
         for shard in &self.shards {
-            if let Some(leads) = leads.get_mut(&shard.replicas[0].1) {
-                *leads += 1;
+            if let Some(leader_counts) = leader_counts.get_mut(&shard.replicas[0].1) {
+                *leader_counts += 1;
             }
         }
         for shard in self.shards.iter().filter(|shard| shard.replicas.len() > 2) {
-            let first = leads.get(&shard.replicas[0].1);
+            let first = leader_counts.get(&shard.replicas[0].1);
             for (_, node) in &shard.replicas[1..] {
-                let Some(other) = leads.get(node) else {
+                let Some(other) = leader_counts.get(node) else {
                     continue;
                 };
                 assert!(
@@ -333,16 +337,17 @@ impl TestCluster {
                 );
             }
         }
-        let all_hold_all = self.shards.iter().all(|shard| {
+        let is_fully_replicated = self.shards.iter().all(|shard| {
             let eligible = shard
                 .replicas
                 .iter()
-                .filter(|entry| leads.contains_key(&entry.1));
-            eligible.count() == leads.len() && shard.replicas.len() > 2
+                .filter(|entry| leader_counts.contains_key(&entry.1));
+            eligible.count() == leader_counts.len() && shard.replicas.len() > 2
         });
-        if all_hold_all && !leads.is_empty() {
-            let (least, most) = (leads.values().min(), leads.values().max());
-            assert!(most.unwrap() - least.unwrap() <= 1, "{self:?}");
+        if is_fully_replicated && !leader_counts.is_empty() {
+            let (min_count, max_count) =
+                (leader_counts.values().min(), leader_counts.values().max());
+            assert!(max_count.unwrap() - min_count.unwrap() <= 1, "{self:?}");
         }
     }
 
@@ -353,7 +358,7 @@ impl TestCluster {
     /// Whether a shard can currently change its membership.
     fn is_available(&self, shard: ShardId) -> bool {
         let mut shards = self.shards.iter();
-        let shard = shards.find(|known| known.shard == shard).unwrap();
+        let shard = shards.find(|candidate| candidate.shard == shard).unwrap();
         self.majority_matches(shard, |node| {
             node.state != AdminState::Lost && node.liveness == Liveness::Alive
         })
@@ -382,15 +387,15 @@ enum Event {
     },
     SetAvailability {
         node: usize,
-        takes: bool,
-        contact: Liveness,
+        accepts_replicas: bool,
+        liveness: Liveness,
     },
     SetCanLead {
         node: usize,
-        leads: bool,
+        can_lead: bool,
     },
     FinishMove {
-        at: usize,
+        index: usize,
     },
     Step,
 }
@@ -407,11 +412,11 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         2 => (any::<usize>(), node_state).prop_map(|(node, node_state)| Event::SetState { node, state: node_state }),
         1 => (any::<usize>(), 0..4_usize).prop_map(|(node, state)| Event::SetAvailability {
             node,
-            takes: state == 0,
-            contact: [Liveness::Alive, Liveness::Alive, Liveness::Suspect, Liveness::Down][state],
+            accepts_replicas: state == 0,
+            liveness: [Liveness::Alive, Liveness::Alive, Liveness::Suspect, Liveness::Down][state],
         }),
-        1 => any::<(usize, bool)>().prop_map(|(node, leads)| Event::SetCanLead { node, leads }),
-        6 => any::<usize>().prop_map(|at| Event::FinishMove { at }),
+        1 => any::<(usize, bool)>().prop_map(|(node, leads)| Event::SetCanLead { node, can_lead: leads }),
+        6 => any::<usize>().prop_map(|at| Event::FinishMove { index: at }),
         4 => Just(Event::Step),
     ];
     prop::collection::vec(event, 0..60)
@@ -440,8 +445,8 @@ proptest! {
         let leaders = placements.iter().map(|shard| &shard.replicas[0].node);
         for of in [replicas.map(|r| &r.node).collect::<Vec<_>>(), leaders.collect()] {
             let loads = nodes.iter().map(|node| of.iter().filter(|id| ***id == node.id.to_string()).count());
-            let (least, most) = (loads.clone().min(), loads.max());
-            prop_assert!(most.unwrap() - least.unwrap() <= 1);
+            let (min_count, max_count) = (loads.clone().min(), loads.max());
+            prop_assert!(max_count.unwrap() - min_count.unwrap() <= 1);
         }
     }
 
@@ -490,12 +495,12 @@ proptest! {
                         node.state = state;
                     }
                 }
-                Event::SetAvailability { node, takes, contact } => {
+                Event::SetAvailability { node, accepts_replicas, liveness: contact } => {
                     let node = &mut cluster.nodes[node % nodes];
-                    (node.accepts_replicas, node.liveness) = (takes, contact);
+                    (node.accepts_replicas, node.liveness) = (accepts_replicas, contact);
                 }
-Event::SetCanLead { node, leads } => cluster.nodes[node % nodes].can_lead = leads,
-                Event::FinishMove { at } if !cluster.active_moves.is_empty() => {
+Event::SetCanLead { node, can_lead: leads } => cluster.nodes[node % nodes].can_lead = leads,
+                Event::FinishMove { index: at } if !cluster.active_moves.is_empty() => {
                     let at = at % cluster.active_moves.len();
                     cluster.finish_move(at);
                 }
@@ -543,8 +548,8 @@ fn placement_of_32_shards_on_3_nodes_is_stable() {
 const GOLDEN: &str = "123 312 231 132 213 321 123 312 231 123 312 231 312 231 123 123 213 \
     312 321 132 231 123 312 231 312 123 231 321 213 132 213 321 132";
 
-/// Regression: pods on the same host failed together, and some shards had two replicas there. Uses
-/// six nodes on four hosts, two of which share a data center.
+/// Regression: pods on the same host failed together, and some shards had two replicas on that
+/// host. Uses six nodes on four hosts, two of which share a data center.
 #[test]
 fn spreads_replicas_across_hosts_and_data_centers() {
     for (zones, outer, hosts) in [
@@ -566,12 +571,12 @@ fn spreads_replicas_across_hosts_and_data_centers() {
 #[test]
 fn single_node_grows_into_cluster() {
     let mut cluster = TestCluster::bootstrap(vec![node(1, "")], 8, 3);
-    for copies in 2..=3 {
-        cluster.nodes.push(node(copies, ""));
+    for replica_count in 2..=3 {
+        cluster.nodes.push(node(replica_count, ""));
         assert_eq!(reasons(&cluster), [Reason::UnderReplicated; 2]);
         cluster.run_until_stable();
         let mut shards = cluster.shards.iter();
-        assert!(shards.all(|shard| shard.replicas.len() == copies as usize));
+        assert!(shards.all(|shard| shard.replicas.len() == replica_count as usize));
     }
     cluster.check_leaders();
     cluster.nodes.push(node(4, ""));
@@ -590,8 +595,8 @@ fn single_node_can_be_replaced() {
     assert!(cluster.is_empty(id(1)));
 }
 
-/// Lost replicas take priority over leaving ones, and both over rebalancing, even while their last
-/// moves are in progress.
+/// Lost replicas take priority over leaving replicas, and both take priority over rebalancing, even
+/// while their last moves are in progress.
 #[test]
 fn most_urgent_moves_start_first() {
     let mut cluster = TestCluster::bootstrap((1..=5).map(|n| node(n, "")).collect(), 16, 3);
@@ -625,11 +630,11 @@ fn drained_node_keeps_replicas_but_not_leadership() {
     let mut cluster = TestCluster::bootstrap((1..=4).map(|n| node(n, "")).collect(), 16, 3);
     cluster.set_state(1, AdminState::Drained);
     assert_eq!(reasons(&cluster), []);
-    let led = cluster
+    let led_shards = cluster
         .shards
         .iter()
         .filter(|shard| shard.replicas[0].1 == id(1));
-    assert_eq!(next_leaders(&cluster.input()).len(), led.count());
+    assert_eq!(next_leaders(&cluster.input()).len(), led_shards.count());
     cluster.run_until_stable();
     assert!(
         cluster
@@ -640,7 +645,7 @@ fn drained_node_keeps_replicas_but_not_leadership() {
     cluster.check_leaders();
 }
 
-/// With two replicas only the first votes, so the second never becomes the leader.
+/// With two replicas, only the first is a voter, so the second never becomes the leader.
 #[test]
 fn non_voter_never_leads() {
     let mut cluster = TestCluster::bootstrap(vec![node(1, "")], 8, 3);
@@ -667,8 +672,8 @@ fn reports_removal_blocker_to_operator() {
     assert!(current_blocker(&cluster).is_some());
 }
 
-/// A node dies while replicas are moving to it, and is never marked as lost. The replicas go
-/// elsewhere.
+/// A node dies while replicas are moving to it, and is never marked as lost. The replicas move to
+/// other nodes instead.
 #[test]
 fn cancels_moves_to_down_node() {
     let mut cluster = TestCluster::bootstrap((1..=5).map(|n| node(n, "")).collect(), 16, 3);
@@ -678,7 +683,7 @@ fn cancels_moves_to_down_node() {
         cluster
             .active_moves
             .iter()
-            .all(|planned| planned.to == id(6))
+            .all(|planned_move| planned_move.to == id(6))
     );
     (cluster.nodes[5].accepts_replicas, cluster.nodes[5].liveness) = (false, Liveness::Suspect);
     assert_eq!(
@@ -693,36 +698,36 @@ fn cancels_moves_to_down_node() {
     assert!(cluster.is_empty(id(1)) && cluster.is_empty(id(6)));
 }
 
-/// Regression: one node was lost while another was down. Shards on both could not move, but their
-/// moves used up the move slots of other shards, which stayed under-replicated until the second
-/// node returned.
+/// Regression: one node was lost while another was down. Shards with replicas on both nodes could
+/// not move, but their moves used up the move slots of other shards, which stayed under-replicated
+/// until the second node returned.
 #[test]
 fn unavailable_shard_does_not_block_others() {
     let mut cluster = TestCluster::bootstrap((1..=5).map(|n| node(n, "")).collect(), 16, 3);
     cluster.set_state(4, AdminState::Lost);
     cluster.step();
     (cluster.nodes[4].accepts_replicas, cluster.nodes[4].liveness) = (false, Liveness::Suspect);
-    let stuck: Vec<Move> = cluster.active_moves.drain(..).collect();
-    let stuck: Vec<Move> = stuck
+    let stuck_moves: Vec<Move> = cluster.active_moves.drain(..).collect();
+    let stuck_moves: Vec<Move> = stuck_moves
         .into_iter()
         .filter(|m| !cluster.is_available(m.shard))
         .collect();
-    let mut finished = 0;
+    let mut finished_count = 0;
     loop {
-        cluster.active_moves.extend(&stuck);
+        cluster.active_moves.extend(&stuck_moves);
         cluster.step();
         cluster
             .active_moves
-            .retain(|planned| !stuck.contains(planned));
+            .retain(|planned_move| !stuck_moves.contains(planned_move));
         if cluster.active_moves.is_empty() {
             break;
         }
         while !cluster.active_moves.is_empty() {
             cluster.finish_move(0);
-            finished += 1;
+            finished_count += 1;
         }
     }
-    assert!(finished > 0);
+    assert!(finished_count > 0);
     for shard in &cluster.shards {
         let is_on = |number| shard.replicas.iter().any(|entry| entry.1 == id(number));
         assert!(!is_on(4) || is_on(5), "{shard:?}");
@@ -740,8 +745,8 @@ fn cancels_moves_that_cannot_finish() {
     let number = (1..=6).find(|number| id(*number) == target).unwrap();
     assert_eq!(next_cancellations(&cluster.input()), []);
     cluster.set_state(number, AdminState::Lost);
-    let cancelled = next_cancellations(&cluster.input());
-    assert!(cancelled.contains(&cluster.active_moves[0]));
+    let canceled_moves = next_cancellations(&cluster.input());
+    assert!(canceled_moves.contains(&cluster.active_moves[0]));
     cluster.run_until_stable();
     for shard in &cluster.shards {
         let lost = shard

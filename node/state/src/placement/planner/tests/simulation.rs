@@ -13,21 +13,21 @@ const ZONES: u32 = 10;
 
 /// Applies all moves and leader changes, a few moves at a time, and prints the totals.
 fn converge_incrementally(cluster: &mut TestCluster, label: &str) -> usize {
-    let (mut moves, mut calls, mut longest) = (0, 0, Duration::ZERO);
+    let (mut moves, mut calls, mut longest_call) = (0, 0, Duration::ZERO);
     loop {
         let start = Instant::now();
-        let started = next_moves(&cluster.input());
-        longest = longest.max(start.elapsed());
-        if started.is_empty() {
+        let new_moves = next_moves(&cluster.input());
+        longest_call = longest_call.max(start.elapsed());
+        if new_moves.is_empty() {
             break;
         }
         calls += 1;
-        moves += started.len();
-        let started: BTreeMap<_, _> = started.iter().map(|(m, _)| (m.shard, *m)).collect();
+        moves += new_moves.len();
+        let new_moves: BTreeMap<_, _> = new_moves.iter().map(|(m, _)| (m.shard, *m)).collect();
         for shard in &mut cluster.shards {
-            if let Some(planned) = started.get(&shard.shard) {
+            if let Some(planned_move) = new_moves.get(&shard.shard) {
                 cluster.last_replica += 1;
-                shard.finish_move(planned, ReplicaId(cluster.last_replica));
+                shard.finish_move(planned_move, ReplicaId(cluster.last_replica));
             }
         }
     }
@@ -50,7 +50,7 @@ fn converge_incrementally(cluster: &mut TestCluster, label: &str) -> usize {
         load_range(cluster, |position| position == 0),
     );
     println!(
-        "{label}: {moves} moves in {calls} steps, longest call {longest:?}; {leaders} leader \
+        "{label}: {moves} moves in {calls} steps, longest call {longest_call:?}; {leaders} leader \
          changes in {leader_calls} steps; replicas per node {loads:?}, leaders per node \
          {leader_counts:?}"
     );
@@ -89,8 +89,8 @@ fn load_range(cluster: &TestCluster, is_counted: impl Fn(usize) -> bool) -> (usi
 }
 
 fn count_replicas(cluster: &TestCluster, is_removed: impl Fn(&Node) -> bool) -> usize {
-    let copies = cluster.shards.iter().flat_map(|shard| &shard.replicas);
-    copies
+    let replicas = cluster.shards.iter().flat_map(|shard| &shard.replicas);
+    replicas
         .filter(|replica| is_removed(&cluster.nodes[index(replica.1)]))
         .count()
 }

@@ -1,0 +1,80 @@
+//! Senders to offline recipients. Each sender keeps a fixed number of messages in flight, that is,
+//! sent but not yet accepted by the server.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, bail};
+
+use crate::load::job::{Pace, Sends, StartFn, Tasks, server};
+use crate::load::recipients::Recipients;
+use crate::load::recorder::Recorder;
+use crate::wire::{Protocol, ServerEvent, Wire};
+
+pub(super) async fn open(
+    protocol: Protocol,
+    servers: &[String],
+    sends: Sends,
+    recorder: Rc<Recorder>,
+) -> Result<StartFn> {
+    let Pace::Window(window) = sends.pace else {
+        bail!("baselines only support closed-loop sends to offline users");
+    };
+    let mut wires = Vec::new();
+    for user in sends.senders.iter() {
+        wires.push(Wire::open_sender(protocol, server(servers, user), user).await?);
+    }
+    Ok(Box::new(move |tasks: &mut Tasks| {
+        let count = wires.len() as u64;
+        for (n, wire) in (0..).zip(wires) {
+            let sender = Sender {
+                wire,
+                recipients: Recipients::new(sends.recipients, sends.choice, n, count),
+                body_bytes: protocol.random_bytes(sends.body_bytes),
+                window,
+                remaining: sends.share(n, count),
+                recorder: Rc::clone(&recorder),
+            };
+            tasks.spawn_local(sender.run());
+        }
+    }))
+}
+
+struct Sender {
+    wire: Wire,
+    recipients: Recipients,
+    body_bytes: usize,
+    window: usize,
+    /// Messages left to send, or `None` to send indefinitely.
+    remaining: Option<u64>,
+    recorder: Rc<Recorder>,
+}
+
+impl Sender {
+    async fn run(mut self) -> Result<()> {
+        let mut free_slots: Vec<usize> = (0..self.window).collect();
+        let mut due_times = vec![Instant::now(); self.window];
+        while self.remaining != Some(0) || free_slots.len() < self.window {
+            while self.remaining != Some(0)
+                && let Some(slot) = free_slots.pop()
+            {
+                self.remaining = self.remaining.map(|remaining| remaining - 1);
+                let (due, to) = (Instant::now(), self.recipients.next());
+                due_times[slot] = due;
+                let bodies = &self.recorder.bodies;
+                let body =
+                    bodies.generate(due, self.recipients.state ^ slot as u64, self.body_bytes);
+                self.wire.publish(slot, to, &body);
+            }
+            if let ServerEvent::Accepted(slot) = self.wire.next().await? {
+                let due = due_times
+                    .get(slot)
+                    .context("response for an unknown slot")?;
+                self.recorder.record_accepted(*due);
+                self.recorder.record_completed(1);
+                free_slots.push(slot);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,132 @@
+//! One measurement under load: a warm-up followed by a measurement window.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use crate::generator_fleet::Fleet;
+use crate::latency::Latencies;
+use crate::load::{Load, Outcome, WorkerCommand};
+use crate::measurements::Run;
+use crate::plan::Plan;
+use crate::procfs::{self, Usage};
+use crate::progress;
+use crate::target::Target;
+
+/// A warmed-up system under load.
+pub(crate) struct Window<'a> {
+    scenario: &'a str,
+    target: &'a Target,
+    plan: &'a Plan,
+    fleet: Fleet,
+}
+
+/// The results of a measurement window.
+pub(crate) struct WindowResult {
+    /// Metrics common to all systems.
+    pub(crate) run: Run,
+    pub(crate) outcome: Outcome,
+    /// Bytes that the system wrote to disk.
+    pub(crate) written_bytes: u64,
+    /// The system's memory usage at the end of the window.
+    pub(crate) memory_bytes: u64,
+}
+
+impl<'a> Window<'a> {
+    /// Starts the load and waits for the warm-up to finish.
+    ///
+    /// # Errors
+    /// Fails if a generator fails.
+    pub(crate) async fn open(
+        scenario: &'a str,
+        target: &'a Target,
+        load: Load,
+        plan: &'a Plan,
+    ) -> Result<Self> {
+        let mut fleet = Fleet::start(target, load, plan.processes).await?;
+        fleet.broadcast(WorkerCommand::Go).await?;
+        fleet.run_for(plan.warm_up(), |_, _| ()).await?;
+        Ok(Self {
+            scenario,
+            target,
+            plan,
+            fleet,
+        })
+    }
+
+    /// Measures, then stops the load.
+    ///
+    /// # Errors
+    /// Fails if a generator or server fails, or no message completed.
+    pub(crate) async fn measure(mut self) -> Result<WindowResult> {
+        let pids = &self.target.pids;
+        let (before, own_before) = (procfs::usage(pids)?, own_cpu(&self.fleet)?);
+        let wire_before = procfs::loopback_bytes()?;
+        let start = Instant::now();
+        self.fleet.broadcast(WorkerCommand::Measure).await?;
+        let flame = self.plan.flame().map(|flame| flame.record(pids));
+        let flame = flame.transpose()?;
+        let on_progress =
+            |time, done| log_progress(self.scenario, self.target, &before, time, done);
+        self.fleet
+            .run_for(self.plan.measurement_duration(), on_progress)
+            .await?;
+        let after = procfs::usage(pids)?;
+        let wire = procfs::loopback_bytes()? - wire_before;
+        let own_cpu = own_cpu(&self.fleet)? - own_before;
+        let elapsed = start.elapsed().as_secs_f64();
+        let outcome = self.fleet.stop().await?;
+        flame.map_or(Ok(()), |recording| recording.render(self.scenario))?;
+        ensure!(outcome.done > 0, "no message completed in {elapsed:.0} s");
+
+        let messages = outcome.done as f64;
+        let cpu = (after.cpu - before.cpu).as_secs_f64();
+        let mut run = Run::default();
+        run.add("rate", "msg/s", messages / elapsed);
+        run.add("per server CPU-second", "msg/CPU-s", messages / cpu);
+        run.add("server CPU", "cores", cpu / elapsed);
+        run.add("generator CPU", "cores", own_cpu.as_secs_f64() / elapsed);
+        add_latencies(&mut run, "accepted", &outcome.accepted);
+        add_latencies(&mut run, "delivered", &outcome.delivered);
+        add_latencies(&mut run, "receipt", &outcome.receipt);
+        run.add(
+            "network traffic, clients and nodes",
+            "bytes per message",
+            wire as f64 / messages,
+        );
+        Ok(WindowResult {
+            run,
+            outcome,
+            written_bytes: after.written_bytes - before.written_bytes,
+            memory_bytes: after.memory_bytes,
+        })
+    }
+}
+
+fn log_progress(scenario: &str, target: &Target, before: &Usage, time: Duration, done: u64) {
+    let cpu = procfs::usage(&target.pids).map(|usage| usage.cpu - before.cpu);
+    let cpu = cpu.unwrap_or_default().as_secs_f64();
+    let time = time.as_secs_f64();
+    let (rate, per_cpu) = (done as f64 / time, done as f64 / cpu.max(0.01));
+    let name = target.name;
+    let message =
+        format!("{name} {time:3.0} s: {rate:.0} msg/s, {per_cpu:.0} per server CPU-second");
+    progress::log(scenario, &message);
+}
+
+/// Returns the CPU time of the generators and this process.
+fn own_cpu(fleet: &Fleet) -> Result<Duration> {
+    let mut pids = fleet.pids();
+    pids.push(std::process::id());
+    Ok(procfs::usage(&pids)?.cpu)
+}
+
+fn add_latencies(run: &mut Run, stage: &str, latencies: &Latencies) {
+    if latencies.is_empty() {
+        return;
+    }
+    for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)] {
+        let latency_ms = latencies.quantile_ms(quantile);
+        run.add(format!("{stage} {name}"), "ms", latency_ms);
+    }
+}

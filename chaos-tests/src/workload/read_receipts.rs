@@ -1,0 +1,79 @@
+//! A user who marks each message as read, and a sender who waits for the read receipt.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use roost_client::{Credentials, Incoming, Status};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::DELIVERY_TIMEOUT;
+use crate::history::History;
+use crate::recording_client::{RecordingClient, record_drained};
+use crate::test_cluster::Servers;
+
+/// Delay between messages.
+const SEND_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Sends one message at a time. Each message is read before the next is sent.
+#[derive(Debug)]
+pub struct Reader<'a> {
+    /// The history that the clients record to.
+    pub history: &'a History,
+    /// The nodes.
+    pub servers: &'a Servers,
+    /// The sender.
+    pub writer: &'a Credentials,
+    /// The user who reads.
+    pub reader: &'a Credentials,
+    /// Timeout for each step.
+    pub timeout: Duration,
+}
+
+impl Reader<'_> {
+    async fn next_incoming(&self, reader: &RecordingClient) -> Result<Option<Incoming>> {
+        let next = timeout(DELIVERY_TIMEOUT, reader.next()).await;
+        next.inspect_err(|_| record_drained(self.history, self.reader))
+            .context("an accepted message did not arrive at the reader")
+    }
+
+    /// Repeats until `stop` is set.
+    ///
+    /// # Errors
+    /// Fails if a message does not arrive, or the sender does not get the read receipt in time.
+    pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<()> {
+        let writer =
+            RecordingClient::connect(self.history, self.servers.options(self.writer).watch())?;
+        let reader =
+            RecordingClient::listen(self.history, self.servers.options(self.reader), None)?;
+        let mut number = 0;
+        while !*stop.borrow() {
+            number += 1;
+            let id = format!("read-{number}");
+            let submission = writer.send(&self.reader.user, &id, vec![3; 32], None);
+            let response = writer
+                .wait_response(submission.await?, self.timeout)
+                .await?;
+            let message_ref = response
+                .message_ref
+                .with_context(|| format!("{id} was rejected"))?;
+            while let Some(incoming) = self.next_incoming(&reader).await? {
+                let cursor = incoming.cursor();
+                if matches!(incoming, Incoming::Delivery(_)) && cursor >= message_ref {
+                    reader.ack(cursor, self.timeout).await?;
+                    let from = &self.writer.user;
+                    reader.mark_read(from, cursor, self.timeout).await?;
+                    break;
+                }
+            }
+            let receipt = writer.wait_status(&response, Status::Read, self.timeout);
+            receipt.await?;
+            sleep(SEND_INTERVAL).await;
+        }
+        writer.record_settled();
+        writer.close().await;
+        reader.close().await;
+        record_drained(self.history, self.reader);
+        Ok(())
+    }
+}

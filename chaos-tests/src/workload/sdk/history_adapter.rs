@@ -1,0 +1,197 @@
+//! Translates changes in the SDK's store into history events.
+//!
+//! The store appears in the history as a single client across all SDK processes, so a kill does not
+//! excuse a gap, a duplicate or reordering.
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use super::message_text;
+use super::subprocess::{SendStatus, StoreSnapshot, StoredMessage};
+use crate::history::{ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef};
+
+/// Minimum number of seqs that a recovery skips.
+const RECOVERY_GAP_MIN: u64 = 1 << 31;
+
+/// A copy of the messages seen in the store so far.
+pub(super) struct Mirror {
+    history: History,
+    client: ClientId,
+    peer: Device,
+    messages: Vec<StoredMessage>,
+    /// Number of leading messages that are final and need not be checked again.
+    finalized_count: usize,
+    last_received: Option<MessageRef>,
+    /// Number of messages that the SDK has sent, and how many of them have been read.
+    pub(super) written: usize,
+    pub(super) read: usize,
+    pub(super) received: usize,
+}
+
+impl Mirror {
+    pub(super) fn new(history: &History, device: &Device, peer: Device) -> Self {
+        Self {
+            history: history.clone(),
+            client: history.start_client(device, None),
+            peer,
+            messages: Vec::new(),
+            finalized_count: 0,
+            last_received: None,
+            written: 0,
+            read: 0,
+            received: 0,
+        }
+    }
+
+    /// Returns the first `order` value at which the store may have changed.
+    pub(super) fn first_mutable_order(&self) -> u64 {
+        let last_final = self.messages[..self.finalized_count].last();
+        last_final.map_or(0, |message| message.order + 1)
+    }
+
+    /// Marks all messages for another comparison, because a new process has reloaded them from the
+    /// file.
+    pub(super) fn recheck_all(&mut self) {
+        self.finalized_count = 0;
+    }
+
+    /// Records the changes in `snapshot`, which contains the messages from
+    /// [`Mirror::first_mutable_order`] onward.
+    pub(super) fn apply(&mut self, snapshot: StoreSnapshot) -> Result<()> {
+        let mut existing = self.messages.split_off(self.finalized_count).into_iter();
+        for message in snapshot.messages {
+            match (existing.next(), message.sent) {
+                (Some(previous), _) => self.compare(&previous, &message)?,
+                (None, Some(_)) => self.record_send(&message)?,
+                (None, None) => self.record_delivery(&message, snapshot.is_told_of_loss)?,
+            }
+            self.messages.push(message);
+        }
+        if let Some(lost_message) = existing.next() {
+            bail!("message {} is no longer in the store", lost_message.id);
+        }
+        let is_final =
+            |message: &&StoredMessage| matches!(message.sent, None | Some(SendStatus::Read));
+        self.finalized_count += self.messages[self.finalized_count..]
+            .iter()
+            .take_while(is_final)
+            .count();
+        Ok(())
+    }
+
+    /// Records that the SDK has had enough time to get all its receipts.
+    pub(super) fn record_settled(&self) {
+        let client = self.client;
+        self.history.record(Event::Settled { client });
+    }
+
+    fn compare(&mut self, previous: &StoredMessage, current: &StoredMessage) -> Result<()> {
+        if previous == current {
+            return Ok(());
+        }
+        let is_same = (previous.order, &previous.id, &previous.text)
+            == (current.order, &current.id, &current.text);
+        ensure!(
+            is_same && previous.sent.is_some(),
+            "the store has {current:?} where it previously had {previous:?}"
+        );
+        self.record_progress(previous.place, current)
+    }
+
+    /// Records a send. The SDK chooses the message id, so the event is recorded only once the
+    /// message appears in the store. Its body is the text submitted in this turn.
+    fn record_send(&mut self, message: &StoredMessage) -> Result<()> {
+        let client = self.client;
+        // The SDK marks a chat as read when its user sends a message there.
+        if let Some(cursor) = self.last_received {
+            let from = self.peer.user.clone();
+            self.history.record(Event::ReadCalled {
+                client,
+                from,
+                cursor,
+            });
+        }
+        self.history.record(Event::Sent {
+            client,
+            to: self.peer.user.clone(),
+            id: message.id.clone(),
+            body: Digest::of(message_text(self.written).as_bytes()),
+            ttl_ms: None,
+        });
+        self.written += 1;
+        match message.sent {
+            Some(SendStatus::Queued) => Ok(()),
+            _ => self.record_progress(None, message),
+        }
+    }
+
+    /// Records the response to one of the SDK's messages, and its status.
+    fn record_progress(
+        &mut self,
+        previous_ref: Option<MessageRef>,
+        message: &StoredMessage,
+    ) -> Result<()> {
+        let (client, to, id) = (self.client, self.peer.user.clone(), message.id.clone());
+        let status = match message.sent {
+            Some(SendStatus::Accepted) => DeliveryStatus::Accepted,
+            Some(SendStatus::Delivered) => DeliveryStatus::Delivered,
+            Some(SendStatus::Read) => DeliveryStatus::Read,
+            Some(SendStatus::Rejected { code }) => bail!("{id} was rejected with code {code}"),
+            other => bail!("{id} became {other:?}"),
+        };
+        if let Some(message_ref) = message
+            .place
+            .filter(|message_ref| Some(*message_ref) != previous_ref)
+        {
+            let (to, id) = (to.clone(), id.clone());
+            self.history.record(Event::Accepted {
+                client,
+                to,
+                id,
+                message_ref,
+            });
+        }
+        self.history.record(Event::ReceiptReceived {
+            client,
+            to,
+            id,
+            status,
+        });
+        self.read += usize::from(status == DeliveryStatus::Read);
+        Ok(())
+    }
+
+    /// Records a delivery. The store does not report which seqs were skipped, so its loss notice
+    /// excuses only the seq jump caused by a recovery, not a smaller gap.
+    fn record_delivery(&mut self, message: &StoredMessage, is_loss_reported: bool) -> Result<()> {
+        let (client, message_ref) = (
+            self.client,
+            message.place.context("the message has no message ref")?,
+        );
+        if let Some(previous) = self.last_received
+            && is_loss_reported
+            && message_ref.seq > previous.seq + RECOVERY_GAP_MIN
+        {
+            let seq = previous.seq + 1;
+            self.history.record(Event::Skipped {
+                client,
+                first: MessageRef { seq, ..previous },
+                last: message_ref.seq - 1,
+            });
+        }
+        self.history.record(Event::Delivered {
+            client,
+            message_ref,
+            from: self.peer.clone(),
+            id: message.id.clone(),
+            body: Digest::of(message.text.as_bytes()),
+        });
+        // The SDK may ack only what it has stored.
+        self.history.record(Event::AckCalled {
+            client,
+            cursor: message_ref,
+        });
+        self.last_received = Some(message_ref);
+        self.received += 1;
+        Ok(())
+    }
+}

@@ -1,0 +1,95 @@
+//! Derives the session capacity from the memory available to this process: the machine's memory, or
+//! the cgroup limit if that is lower, as in a container.
+
+use std::fs;
+use std::path::Path;
+use std::sync::LazyLock;
+
+/// Mount point of the cgroup file system.
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+/// Memory budget per idle session. The most expensive transport, XMPP with TLS, uses 52 KiB.
+/// `chaos-tests/tests/process/abuse/connection_memory.rs` checks all transports against this value.
+const SESSION_BYTES: u64 = 56 << 10;
+/// Maximum session limit derived from memory. A higher limit must be set explicitly and requires
+/// more open files.
+const SESSIONS_MAX: u64 = 100_000;
+
+/// Returns the number of sessions that fit in three quarters of the memory. The rest is reserved
+/// for caches and in-flight messages.
+pub(super) fn session_capacity() -> usize {
+    static SESSIONS: LazyLock<usize> = LazyLock::new(|| {
+        let machine = rustix::system::sysinfo();
+        let machine = machine.totalram.saturating_mul(machine.mem_unit.into());
+        let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let limit = cgroup_memory_limit(Path::new(CGROUP_ROOT), &cgroups);
+        sessions_for_memory(machine.min(limit.unwrap_or(u64::MAX)))
+    });
+    *SESSIONS
+}
+
+fn sessions_for_memory(memory: u64) -> usize {
+    let capacity = memory / 4 * 3 / SESSION_BYTES;
+    capacity.clamp(1, SESSIONS_MAX) as usize
+}
+
+/// Returns the lowest memory limit among a process's cgroups, given in the format of
+/// `/proc/self/cgroup`. Inside a container, the paths may be the host's. In that case only the root
+/// directory exists, and it is the container's own cgroup.
+fn cgroup_memory_limit(root: &Path, cgroups: &str) -> Option<u64> {
+    let limits = cgroups.lines().flat_map(|group| {
+        let mut parts = group.splitn(3, ':').skip(1);
+        let (controllers, path) = (parts.next().unwrap_or_default(), parts.next());
+        let (root, file) = match controllers {
+            "" => (root.to_owned(), "memory.max"),
+            _ => (root.join("memory"), "memory.limit_in_bytes"),
+        };
+        let has_memory_controller =
+            controllers.is_empty() || controllers.split(',').any(|c| c == "memory");
+        let path = path.filter(|_| has_memory_controller).map(Path::new);
+        let directories = path.into_iter().flat_map(Path::ancestors);
+        directories.filter_map(move |directory| {
+            let directory = directory.strip_prefix("/").unwrap_or(directory);
+            let text = fs::read_to_string(root.join(directory).join(file)).ok()?;
+            text.trim().parse().ok()
+        })
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: a pod with 2 GiB allowed 100,000 sessions and was killed at 59,000.
+    #[test]
+    fn session_capacity_scales_with_memory() {
+        for (memory, sessions) in [
+            (512 << 20, 7_021),
+            (2 << 30, 28_086),
+            (64 << 30, 100_000),
+            (0, 1),
+        ] {
+            assert_eq!(sessions_for_memory(memory), sessions);
+        }
+    }
+
+    #[test]
+    fn uses_lowest_limit_across_cgroup_v1_and_v2() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let write = |file: &str, text: &str| {
+            let file = dir.path().join(file);
+            fs::create_dir_all(file.parent().expect("a directory")).expect("made");
+            fs::write(file, text).expect("written");
+        };
+        let limit = |cgroups| cgroup_memory_limit(dir.path(), cgroups);
+        assert_eq!(limit("0::/\n"), None, "there is no such file");
+        write("system.slice/memory.max", "5000\n");
+        write("system.slice/roost.service/memory.max", "max\n");
+        assert_eq!(limit("0::/system.slice/roost.service\n"), Some(5000));
+        write("memory/memory.limit_in_bytes", "4000\n");
+        write("memory/pod/memory.limit_in_bytes", "3000\n");
+        assert_eq!(limit("5:cpu,memory:/pod\n0::/\n"), Some(3000));
+        let host_cgroups = "5:memory:/kubepods/burstable/pod1/c1\n1:cpu:/pod\n0::/\n";
+        assert_eq!(limit(host_cgroups), Some(4000));
+    }
+}

@@ -1,0 +1,337 @@
+//! Identifiers shared by all layers.
+
+use std::fmt;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+/// An account id: an E.164 phone number (`+` and 7 to 15 digits), `user.` plus an id for an app
+/// user, or a lowercase name for a service account.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct UserId(String);
+
+/// Maximum length of a user id in bytes.
+pub const USER_ID_BYTES_MAX: usize = 64;
+
+/// Maximum length of a message id in bytes.
+pub const MESSAGE_ID_BYTES_MAX: usize = 64;
+
+/// Maximum length of a device name in bytes.
+pub const DEVICE_NAME_BYTES_MAX: usize = 64;
+
+/// Prefix of the accounts that nodes use to send canary messages.
+pub const CANARY_PREFIX: &str = "canary-";
+
+/// Prefix of group addresses. No account id has this prefix.
+pub const GROUP_PREFIX: &str = "group.";
+
+/// Prefix of app user ids ([`app_ids`](crate::app_ids)).
+pub const APP_USER_PREFIX: &str = "user.";
+
+/// Prefix of app group addresses. Only service accounts can create app groups.
+pub const APP_GROUP_PREFIX: &str = "group.app.";
+
+/// Error from validating an untrusted identifier.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+pub enum InvalidId {
+    /// Neither a phone number nor a service account name.
+    #[error(
+        "a user must be a phone number like +4915112345678, or a name of at most 64 characters \
+         from a-z, 0-9, '.', '_', '-'"
+    )]
+    User,
+    /// Empty, too long, or contains a NUL byte.
+    #[error("a message id must be 1 to 64 bytes of text without NUL")]
+    MessageId,
+    /// Not a portable file name.
+    #[error(
+        "a device name must be 1 to 64 characters from A-Z, a-z, 0-9, '.', '_', '-' and must not \
+         start with a dot"
+    )]
+    DeviceName,
+    /// Not a UUID.
+    #[error("a node id must be a UUID")]
+    Node,
+}
+
+impl UserId {
+    /// Parses an untrusted string.
+    ///
+    /// # Errors
+    /// [`InvalidId::User`] if it is neither a phone number nor a service account name.
+    pub fn parse(text: &str) -> Result<Self, InvalidId> {
+        let is_valid = Self::is_valid(text);
+        is_valid
+            .then(|| Self(text.to_owned()))
+            .ok_or(InvalidId::User)
+    }
+
+    /// Whether `text` is a group address.
+    #[must_use]
+    pub fn is_group(text: &str) -> bool {
+        text.starts_with(GROUP_PREFIX)
+    }
+
+    /// Whether `text` is the name of a service account, rather than a human user or a group.
+    #[must_use]
+    pub fn is_service(text: &str) -> bool {
+        let prefixes = ["+", APP_USER_PREFIX, GROUP_PREFIX];
+        Self::is_valid(text) && !prefixes.iter().any(|prefix| text.starts_with(prefix))
+    }
+
+    /// Whether [`UserId::parse`] accepts `text`.
+    #[must_use]
+    pub fn is_valid(text: &str) -> bool {
+        match text.strip_prefix('+') {
+            Some(digits) => {
+                (7..=15).contains(&digits.len())
+                    && digits.bytes().all(|b| b.is_ascii_digit())
+                    && !digits.starts_with('0')
+            }
+            None => {
+                (1..=USER_ID_BYTES_MAX).contains(&text.len())
+                    && text.starts_with(|c: char| c.is_ascii_lowercase())
+                    && text.bytes().all(|b| {
+                        b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(&b)
+                    })
+            }
+        }
+    }
+
+    /// Returns the id as a string.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for UserId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Validates an untrusted message id.
+///
+/// # Errors
+/// [`InvalidId::MessageId`] if it is empty, exceeds [`MESSAGE_ID_BYTES_MAX`], or contains a NUL
+/// byte.
+pub fn validate_message_id(id: &str) -> Result<(), InvalidId> {
+    let is_valid = (1..=MESSAGE_ID_BYTES_MAX).contains(&id.len()) && !id.contains('\0');
+    is_valid.then_some(()).ok_or(InvalidId::MessageId)
+}
+
+/// Validates a device name.
+///
+/// # Errors
+/// [`InvalidId::DeviceName`] if it is empty, exceeds [`DEVICE_NAME_BYTES_MAX`], starts with a dot,
+/// or contains anything other than ASCII letters, digits, `.`, `_` and `-`.
+pub fn validate_device_name(name: &str) -> Result<(), InvalidId> {
+    let is_valid = (1..=DEVICE_NAME_BYTES_MAX).contains(&name.len())
+        && name
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+        && !name.starts_with('.');
+    is_valid.then_some(()).ok_or(InvalidId::DeviceName)
+}
+
+/// Identifies one client installation of a user. Numbered from 1 within the account and never
+/// reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DeviceId(pub u32);
+
+/// Identifies a shard: a fixed slice of the key space, replicated by one Raft group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ShardId(pub u32);
+
+impl ShardId {
+    /// The meta shard, which stores the cluster id, nodes, replica ids and placement.
+    pub const META: Self = Self(u32::MAX);
+
+    /// Bit that marks the id of a copy outbox. User shard ids are never large enough to have this
+    /// bit set.
+    const COPY_OUTBOX_BIT: u32 = 1 << 31;
+
+    /// Returns the id of the outbox that holds message copies to or from this shard. The shard's
+    /// own id identifies the receipt outbox. The two outboxes are numbered, sent and limited
+    /// separately, so pending copies never delay receipts.
+    #[must_use]
+    pub fn copy_outbox(self) -> Self {
+        Self(self.0 | Self::COPY_OUTBOX_BIT)
+    }
+
+    /// Whether this id identifies a copy outbox.
+    #[must_use]
+    pub fn is_copy_outbox(self) -> bool {
+        self.0 & Self::COPY_OUTBOX_BIT != 0 && self != Self::META
+    }
+
+    /// Returns the shard that an outbox id refers to.
+    #[must_use]
+    pub fn of_outbox(outbox: Self) -> Self {
+        if outbox.is_copy_outbox() {
+            Self(outbox.0 & !Self::COPY_OUTBOX_BIT)
+        } else {
+            outbox
+        }
+    }
+
+    /// Returns a user's shard: the top bits of the XXH3-64 hash (seed 0) of the id's UTF-8 bytes.
+    /// `shards` must be a power of two.
+    #[must_use]
+    pub fn of(user: &UserId, shards: u32) -> Self {
+        Self::of_str(user.as_str(), shards)
+    }
+
+    /// Like [`ShardId::of`], for a stored id that has already been validated.
+    #[must_use]
+    pub fn of_str(user: &str, shards: u32) -> Self {
+        assert!(
+            shards.is_power_of_two(),
+            "the shard count is validated at bootstrap"
+        );
+        let hash = xxh3_64(user.as_bytes());
+        // A single shard needs no bits, and shifting by 64 would overflow.
+        match shards.trailing_zeros() {
+            0 => Self(0),
+            bits => Self((hash >> (64 - bits)) as u32),
+        }
+    }
+}
+
+/// A keyed hash of a user id (`auth::ClusterSecret::user_hash`). Replaces the id in rows that must
+/// not reveal it, especially rows that outlive the account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct UserHash(pub [u8; 16]);
+
+/// Returns an unkeyed hash of a user id that is the same on every node. Collisions are possible.
+#[must_use]
+pub fn user_hash(user: &str) -> u64 {
+    xxh3_64(user.as_bytes())
+}
+
+impl fmt::Display for ShardId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::META => f.write_str("meta"),
+            Self(number) => write!(f, "{number}"),
+        }
+    }
+}
+
+/// Identifies a replica of a shard, and serves as its Raft node id. The meta shard assigns these
+/// ids and never reuses them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ReplicaId(pub u64);
+
+impl ReplicaId {
+    /// Offset from a replica's id to its successor's id. The meta shard assigns only ids below this
+    /// value.
+    const SUCCESSOR_OFFSET: u64 = 1 << 48;
+
+    /// Returns the id of the replica that inherits this replica's data after a recovery. The meta
+    /// shard cannot assign this id, because the meta shard itself may be the one being recovered.
+    #[must_use]
+    pub fn successor(self) -> Self {
+        Self(self.0 + Self::SUCCESSOR_OFFSET)
+    }
+
+    /// Whether this replica is a direct or indirect successor of `other`.
+    #[must_use]
+    pub fn is_successor_of(self, other: Self) -> bool {
+        self > other && (self.0 - other.0).is_multiple_of(Self::SUCCESSOR_OFFSET)
+    }
+}
+
+impl fmt::Display for ReplicaId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "r{}", self.0)
+    }
+}
+
+/// A node's identity, randomly generated when its data directory is created. Its name and address
+/// may change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NodeId(uuid::Uuid);
+
+impl NodeId {
+    /// Creates an id from 16 random bytes.
+    #[must_use]
+    pub fn from_random(bytes: [u8; 16]) -> Self {
+        Self(uuid::Builder::from_random_bytes(bytes).into_uuid())
+    }
+
+    /// Creates an id from the bytes returned by [`NodeId::as_bytes`].
+    #[must_use]
+    pub fn from_bytes(bytes: [u8; 16]) -> Self {
+        Self(uuid::Uuid::from_bytes(bytes))
+    }
+
+    /// Parses an untrusted string.
+    ///
+    /// # Errors
+    /// [`InvalidId::Node`] if it is not a UUID.
+    pub fn parse(text: &str) -> Result<Self, InvalidId> {
+        uuid::Uuid::parse_str(text)
+            .map(Self)
+            .map_err(|_| InvalidId::Node)
+    }
+
+    /// Returns the 16 bytes of the id.
+    #[must_use]
+    pub fn as_bytes(&self) -> &[u8; 16] {
+        self.0.as_bytes()
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_ids_are_phone_numbers_or_service_names() {
+        for valid_id in ["+4915112345678", "+1234567", "billing", "a", "news.de_1-x"] {
+            assert!(UserId::parse(valid_id).is_ok(), "{valid_id}");
+        }
+        for invalid_id in [
+            "",
+            "+",
+            "+123456",
+            "+0123456789",
+            "+12345678901234567",
+            "Bob",
+            "4915112345678",
+            "a b",
+            "ä",
+            "a\0",
+        ] {
+            assert_eq!(
+                UserId::parse(invalid_id),
+                Err(InvalidId::User),
+                "{invalid_id}"
+            );
+        }
+    }
+
+    /// Golden values: a user's shard must never change by accident.
+    #[test]
+    fn shard_hash_is_stable() {
+        let shard =
+            |user: &str, shards| ShardId::of(&UserId::parse(user).expect("valid"), shards).0;
+        assert_eq!(shard("+4915112345678", 1), 0);
+        let of_32: Vec<u32> = ["+4915112345678", "+12025550100", "billing", "a"]
+            .iter()
+            .map(|user| shard(user, 32))
+            .collect();
+        let of_16: Vec<u32> = of_32.iter().map(|shard| shard / 2).collect();
+        assert_eq!(
+            of_16,
+            ["+4915112345678", "+12025550100", "billing", "a"].map(|user| shard(user, 16))
+        );
+    }
+}

@@ -1,0 +1,244 @@
+//! Generations of a replica's state: tracks the current one and switches to the next.
+//!
+//! A snapshot is received into a new generation without syncing. A single synced batch then makes
+//! that generation current. Any other generations on disk are leftovers from incomplete installs,
+//! and are removed when the replica is opened. A replaced generation is removed as soon as no
+//! [`View`] uses it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+use roost_base::ids::{ReplicaId, ShardId};
+use roost_proto::storage::{LocalReplica, ReplicaState};
+use roost_state::storage::keys::{Key, StatePrefix, generation_range, replica_state_range};
+use roost_state::storage::{Batch, Column, Error, Read, Store, value};
+
+use super::super::types::codec::read_row;
+use super::super::types::{FrozenState, Progress};
+
+/// Read access to a replica's applied state. The generation stays on disk as long as the view
+/// exists, so hold a view only for the duration of one request.
+#[derive(Clone)]
+pub struct View {
+    store: Arc<dyn Store>,
+    prefix: Arc<StatePrefix>,
+}
+
+impl View {
+    /// Returns the store that holds the state.
+    #[must_use]
+    pub fn store(&self) -> &Arc<dyn Store> {
+        &self.store
+    }
+
+    /// Returns the state's replica and generation, which form the prefix of its keys in the store.
+    #[must_use]
+    pub fn prefix(&self) -> StatePrefix {
+        *self.prefix
+    }
+}
+
+/// The generations of one replica.
+pub(crate) struct StateGenerations {
+    store: Arc<dyn Store>,
+    shard: ShardId,
+    current: RwLock<Arc<StatePrefix>>,
+    /// Replaced generations that a view may still use.
+    replaced: Mutex<Vec<Arc<StatePrefix>>>,
+    next_generation: AtomicU32,
+    /// Whether the group may still write. Locked for the duration of each write.
+    open: Mutex<bool>,
+    /// Snapshot of the state after the latest entry that requested a consistency check. Held until
+    /// `take_check_snapshot` is called.
+    check_snapshot: Mutex<Option<FrozenState>>,
+}
+
+impl StateGenerations {
+    /// Finds the current generation and removes the leftovers of an incomplete install or recovery.
+    pub(crate) fn open(
+        store: Arc<dyn Store>,
+        shard: ShardId,
+        replica: ReplicaId,
+    ) -> Result<Self, Error> {
+        let row: Option<LocalReplica> = value::get(store.as_ref(), &Key::Replica(replica))?;
+        let prefix = StatePrefix {
+            replica,
+            generation: row.map_or(0, |row| row.generation),
+        };
+        let (all, current) = (
+            replica_state_range(prefix.replica),
+            generation_range(prefix),
+        );
+        let mut batch = Batch::default();
+        batch.delete_range(Column::State, all.start..current.start);
+        batch.delete_range(Column::State, current.end..all.end);
+        // A replica that can still be opened has no successor, so any successor state is left over
+        // from an incomplete recovery.
+        let successor = replica_state_range(prefix.replica.successor());
+        if store
+            .scan(Column::State, successor.clone())
+            .next()
+            .is_some()
+        {
+            batch.delete_range(Column::State, successor);
+        }
+        store.write(batch)?;
+        Ok(Self {
+            store,
+            shard,
+            current: RwLock::new(Arc::new(prefix)),
+            replaced: Mutex::default(),
+            next_generation: AtomicU32::new(prefix.generation + 1),
+            open: Mutex::new(true),
+            check_snapshot: Mutex::default(),
+        })
+    }
+
+    /// Runs `write` unless the group has stopped. openraft's worker may still apply entries after
+    /// its core has stopped, by which time the group may have been reopened.
+    pub(crate) fn while_open<T>(
+        &self,
+        write: impl FnOnce(&dyn Store) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let open = self.open.lock();
+        if *open {
+            write(self.store.as_ref())
+        } else {
+            Err(Error::Io {
+                action: "writing the state",
+                message: "the group has stopped".to_owned(),
+            })
+        }
+    }
+
+    /// Writes to the state column family unless the group has stopped.
+    pub(crate) fn write(&self, batch: Batch) -> Result<(), Error> {
+        self.while_open(|store| store.write(batch))
+    }
+
+    /// Rejects all later writes.
+    pub(crate) fn close(&self) {
+        *self.open.lock() = false;
+        self.take_check_snapshot();
+    }
+
+    pub(crate) fn view(&self) -> View {
+        View {
+            store: self.store.clone(),
+            prefix: self.current.read().clone(),
+        }
+    }
+
+    pub(crate) fn prefix(&self) -> StatePrefix {
+        **self.current.read()
+    }
+
+    /// Returns the last applied log id and the membership of the current state.
+    pub(crate) fn progress(&self) -> Result<Progress, Error> {
+        read_progress(self.store.as_ref(), self.prefix())
+    }
+
+    /// Takes a snapshot of the store, and returns it with the key prefix and progress of this
+    /// replica's state.
+    pub(crate) fn snapshot(&self) -> Result<FrozenState, Error> {
+        loop {
+            let prefix = self.prefix();
+            let view = self.store.snapshot();
+            // An install may have switched generations in the meantime, in which case the view may
+            // not contain the old one.
+            if prefix == self.prefix() {
+                let progress = read_progress(view.as_ref(), prefix)?;
+                return Ok(FrozenState {
+                    view,
+                    prefix,
+                    progress,
+                });
+            }
+        }
+    }
+
+    pub(crate) fn capture_check_snapshot(&self) -> Result<(), Error> {
+        *self.check_snapshot.lock() = Some(self.snapshot()?);
+        Ok(())
+    }
+
+    pub(crate) fn take_check_snapshot(&self) -> Option<FrozenState> {
+        self.check_snapshot.lock().take()
+    }
+
+    /// Reserves a new, unused generation.
+    pub(crate) fn reserve(&self) -> StatePrefix {
+        StatePrefix {
+            replica: self.replica(),
+            generation: self.next_generation.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+
+    /// Removes a reserved generation, unless it has become the current one.
+    pub(crate) fn abandon(&self, prefix: StatePrefix) -> Result<(), Error> {
+        if prefix == self.prefix() {
+            return Ok(());
+        }
+        let mut batch = Batch::default();
+        batch.delete_range(Column::State, generation_range(prefix));
+        self.write(batch)
+    }
+
+    /// Returns the batch that must be written and synced before [`StateGenerations::switch`].
+    pub(crate) fn switch_batch(&self, prefix: StatePrefix) -> Result<Batch, Error> {
+        let key = Key::Replica(prefix.replica);
+        let row: Option<LocalReplica> = value::get(self.store.as_ref(), &key)?;
+        let row = LocalReplica {
+            generation: prefix.generation,
+            ..row.unwrap_or(LocalReplica {
+                replica: prefix.replica.0,
+                shard: self.shard.0,
+                state: ReplicaState::Active.into(),
+                ..LocalReplica::default()
+            })
+        };
+        let key = key.encode();
+        let mut batch = Batch::default();
+        let value = value::encode(&key, &row);
+        batch.put(Column::Node, key, value);
+        Ok(batch)
+    }
+
+    /// Makes a generation current for all later views.
+    pub(crate) fn switch(&self, prefix: StatePrefix) {
+        let old = std::mem::replace(&mut *self.current.write(), Arc::new(prefix));
+        self.replaced.lock().push(old);
+    }
+
+    /// Removes replaced generations that no view uses.
+    pub(crate) fn sweep(&self) -> Result<(), Error> {
+        let mut replaced = self.replaced.lock();
+        if replaced.is_empty() {
+            return Ok(());
+        }
+        let mut batch = Batch::default();
+        replaced.retain(|prefix| {
+            // The reference count cannot increase again: new views always use the current
+            // generation.
+            let is_in_use = Arc::strong_count(prefix) > 1;
+            if !is_in_use {
+                batch.delete_range(Column::State, generation_range(**prefix));
+            }
+            is_in_use
+        });
+        self.write(batch)
+    }
+
+    fn replica(&self) -> ReplicaId {
+        self.current.read().replica
+    }
+}
+
+/// Reads a state's progress, or returns the default if the state was never written.
+pub(crate) fn read_progress(
+    store: &(impl Read + ?Sized),
+    prefix: StatePrefix,
+) -> Result<Progress, Error> {
+    Ok(read_row(store, &Key::RaftState(prefix))?.unwrap_or_default())
+}

@@ -1,0 +1,218 @@
+//! The leader's attachment table, which is also the only record of which devices are online.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use roost_base::ids::{DeviceId, UserId};
+use roost_base::rate_limits;
+use roost_proto::peer::Grant;
+use roost_proto::v1::{self, Code};
+
+use super::attachment::{Attachment, rejection};
+use crate::peer::LinkId;
+
+/// Attachments, indexed by user and by their number on a link.
+#[derive(Default)]
+pub(super) struct Attachments {
+    /// Set once the replica has stopped, after which nothing would be pushed.
+    closed: bool,
+    users: BTreeMap<UserId, Vec<Attachment>>,
+    /// The user that each attachment number on a link belongs to.
+    user_by_number: BTreeMap<(LinkId, u64), UserId>,
+    /// Users with something to push; a subset of `users`.
+    ready: BTreeSet<UserId>,
+    watches: usize,
+    /// Devices whose attachments have ended since the last [`Attachments::take_detached`].
+    detached: BTreeSet<(UserId, DeviceId)>,
+}
+
+impl Attachments {
+    /// Adds an attachment and closes any older attachment of the same device.
+    ///
+    /// # Errors
+    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` at the attachment limit,
+    /// `UNAVAILABLE` once closed.
+    pub(super) fn add(
+        &mut self,
+        user: UserId,
+        attachment: Attachment,
+        max: usize,
+    ) -> Result<(), v1::Error> {
+        if self.closed {
+            return Err(rejection(
+                Code::Unavailable,
+                "the replica has stopped",
+                true,
+            ));
+        }
+        let conflicts = || {
+            let same_user = self.users.get(&user).into_iter().flatten();
+            same_user.filter(|other| attachment.conflicts_with(other))
+        };
+        if conflicts().any(|other| other.rank > attachment.rank) {
+            return Err(displaced_error());
+        }
+        if !self.has_capacity(&user, &attachment, max) {
+            return Err(rejection(
+                Code::Overloaded,
+                "too many sessions are attached to this shard, in total or for this user",
+                true,
+            ));
+        }
+        for other in self.take(&user, |other| attachment.conflicts_with(other)) {
+            // If the same session reattaches over another link, its old attachment closes without
+            // an error, because the session continues.
+            let error = (other.rank != attachment.rank).then(displaced_error);
+            other.close(error, None);
+        }
+        self.user_by_number
+            .insert((attachment.link, attachment.number), user.clone());
+        self.watches += usize::from(attachment.is_watch());
+        // Most users have one device, and the first `Vec::push` would otherwise allocate space for
+        // four.
+        let user_attachments = self.users.entry(user.clone());
+        user_attachments
+            .or_insert_with(|| Vec::with_capacity(1))
+            .push(attachment);
+        self.ready.insert(user);
+        Ok(())
+    }
+
+    /// Whether there is capacity for one more attachment. A device's single queue attachment only
+    /// needs a free slot. A device may have any number of watches, so a user's watches may occupy
+    /// at most as many slots as they leave free.
+    fn has_capacity(&self, user: &UserId, attachment: &Attachment, max: usize) -> bool {
+        let user_attachments = || self.users.get(user).into_iter().flatten();
+        let replaced_count = user_attachments()
+            .filter(|other| attachment.conflicts_with(other))
+            .count();
+        let share = rate_limits::FairShare {
+            max: max as u64,
+            used: (self.user_by_number.len() - replaced_count) as u64,
+        };
+        let user_watches = if attachment.is_watch() {
+            user_attachments().filter(|other| other.is_watch()).count()
+        } else {
+            0
+        };
+        share.has_capacity(1) && share.allows(user_watches as u64, 1)
+    }
+
+    /// Returns a user's attachments.
+    pub(super) fn for_user(&mut self, user: &UserId) -> impl Iterator<Item = &mut Attachment> {
+        self.users.get_mut(user).into_iter().flatten()
+    }
+
+    /// Returns the attached devices, in order, of at most `users_max` users after `after`.
+    pub(super) fn page(&self, after: Option<&UserId>, users_max: usize) -> Vec<(UserId, DeviceId)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let users = self.users.range::<UserId, _>((from, Bound::Unbounded));
+        let devices = users.take(users_max).flat_map(|(user, attached)| {
+            let devices = attached.iter().map(|attached| attached.device);
+            devices.map(|device| (user.clone(), device))
+        });
+        devices.collect()
+    }
+
+    /// Removes and returns the matching attachments of a user.
+    pub(super) fn take(
+        &mut self,
+        user: &UserId,
+        matches: impl Fn(&Attachment) -> bool,
+    ) -> Vec<Attachment> {
+        let Some(attached) = self.users.get_mut(user) else {
+            return Vec::new();
+        };
+        let removed_attachments: Vec<_> = attached
+            .extract_if(.., |attached| matches(attached))
+            .collect();
+        if attached.is_empty() {
+            self.users.remove(user);
+            self.ready.remove(user);
+        }
+        for attached in &removed_attachments {
+            self.user_by_number
+                .remove(&(attached.link, attached.number));
+            if attached.is_watch() {
+                self.watches -= 1
+            } else {
+                self.detached.insert((user.clone(), attached.device));
+            }
+        }
+        removed_attachments
+    }
+
+    /// Returns and clears the devices whose attachments have ended. Some may have reattached.
+    pub(super) fn take_detached(&mut self) -> BTreeSet<(UserId, DeviceId)> {
+        std::mem::take(&mut self.detached)
+    }
+
+    /// Removes and returns all attachments.
+    pub(super) fn take_all(&mut self) -> Vec<Attachment> {
+        self.user_by_number.clear();
+        self.ready.clear();
+        self.detached.clear();
+        self.watches = 0;
+        std::mem::take(&mut self.users)
+            .into_values()
+            .flatten()
+            .collect()
+    }
+
+    pub(super) fn remove(&mut self, link: LinkId, number: u64) {
+        if let Some(user) = self.user_by_number.get(&(link, number)).cloned() {
+            self.take(&user, |attachment| attachment.has_id(link, number));
+        }
+    }
+
+    pub(super) fn remove_link(&mut self, link: LinkId) {
+        let link_entries = self.user_by_number.range((link, 0)..=(link, u64::MAX));
+        let users: BTreeSet<UserId> = link_entries.map(|(_, user)| user.clone()).collect();
+        for user in users {
+            self.take(&user, |attachment| attachment.link == link);
+        }
+    }
+
+    /// Adds credits to an attachment. Returns false if the attachment does not exist.
+    pub(super) fn grant(&mut self, link: LinkId, grant: &Grant) -> bool {
+        let Some(user) = self.user_by_number.get(&(link, grant.attachment)).cloned() else {
+            return false;
+        };
+        for attachment in self.for_user(&user) {
+            if attachment.has_id(link, grant.attachment) {
+                attachment.grant(grant);
+            }
+        }
+        self.ready.insert(user);
+        true
+    }
+
+    /// Marks a user as ready for delivery. Returns false if none of the user's sessions receives
+    /// pushes, or if the user is already marked.
+    pub(super) fn wake(&mut self, user: &UserId) -> bool {
+        let mut attachments = self.users.get(user).into_iter().flatten();
+        attachments.any(Attachment::receives_pushes) && self.ready.insert(user.clone())
+    }
+
+    pub(super) fn next_ready(&mut self) -> Option<UserId> {
+        self.ready.pop_first()
+    }
+
+    /// Rejects all new attachments from now on.
+    pub(super) fn close(&mut self) {
+        self.closed = true;
+    }
+
+    /// Returns the number of device attachments and the number of watches.
+    pub(super) fn counts(&self) -> (usize, usize) {
+        (self.user_by_number.len() - self.watches, self.watches)
+    }
+}
+
+fn displaced_error() -> v1::Error {
+    rejection(
+        Code::Displaced,
+        "a newer session of this device is attached",
+        false,
+    )
+}

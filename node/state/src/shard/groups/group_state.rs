@@ -1,0 +1,255 @@
+//! In-memory view of a group's members and roles. [`management`](super::management) modifies a
+//! copy, compares it with the original, and then stores and announces the difference.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use roost_base::ids::{APP_GROUP_PREFIX, UserId};
+use roost_proto::storage::{GroupEdit, GroupRow, JoinState, MemberRow, Outcome, Recipient, User};
+use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
+
+use super::fan_out::{self, NOT_A_MEMBER};
+use super::group_receipts;
+use crate::shard::accounts::erasure;
+use crate::shard::engine::apply_context::ApplyContext;
+use crate::shard::engine::rejection::rejected;
+use crate::storage::Error;
+use crate::storage::keys::Key;
+
+/// A group's rows, loaded for the duration of a command.
+#[derive(Clone, PartialEq)]
+pub(crate) struct GroupState {
+    pub(crate) name: String,
+    pub(crate) user: User,
+    pub(crate) row: GroupRow,
+    pub(crate) members: BTreeMap<u64, MemberRow>,
+    numbers: BTreeMap<String, u64>,
+}
+
+pub(crate) fn is_individual(user: &str) -> bool {
+    UserId::is_valid(user) && !UserId::is_group(user)
+}
+
+pub(crate) fn only_removes(edit: &GroupEdit) -> bool {
+    let removal = GroupEdit {
+        remove: edit.remove.clone(),
+        ..GroupEdit::default()
+    };
+    *edit == removal
+}
+
+/// Converts a member row to its public representation.
+pub fn to_group_member(member: &MemberRow) -> GroupMember {
+    GroupMember {
+        user: member.user.clone(),
+        role: member.role,
+        is_invited: member.join_state() == JoinState::Pending,
+    }
+}
+
+impl GroupState {
+    pub(crate) fn load(ctx: &ApplyContext<'_, '_>, name: &str, user: User) -> Result<Self, Error> {
+        let row: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.prefix(), name))?;
+        let members = fan_out::load_members(ctx, name)?;
+        let numbers = members.iter();
+        let numbers = numbers.map(|(number, member)| (member.user.clone(), *number));
+        Ok(Self {
+            name: name.to_owned(),
+            user,
+            row: row.unwrap_or_default(),
+            numbers: numbers.collect(),
+            members: members.into_iter().collect(),
+        })
+    }
+
+    /// Creates a group without members, continuing the numbering of any erased group with the same
+    /// address.
+    pub(crate) fn new(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Self, Error> {
+        let user = User {
+            is_group: true,
+            ..erasure::new_user(ctx, name)?
+        };
+        let row = GroupRow {
+            next_member: ctx.applied.skipped_numbers + 1,
+            ..GroupRow::default()
+        };
+        Ok(Self {
+            name: name.to_owned(),
+            user,
+            row,
+            members: BTreeMap::new(),
+            numbers: BTreeMap::new(),
+        })
+    }
+
+    pub(crate) fn put_user(&self, ctx: &mut ApplyContext<'_, '_>) {
+        if !self.members.is_empty() {
+            ctx.txn.put_user(&self.name, self.user.clone());
+        }
+    }
+
+    pub(crate) fn recipients(&self, is_included: impl Fn(u64) -> bool) -> Vec<Recipient> {
+        let members = self.members.iter();
+        let members = members.filter(|(number, _)| is_included(**number));
+        let recipients = members.map(|(number, member)| Recipient {
+            user: member.user.clone(),
+            number: *number,
+            joined_at: member.joined_at,
+        });
+        recipients.collect()
+    }
+
+    fn role(&self, user: &str) -> Option<GroupRole> {
+        let number = self.numbers.get(user)?;
+        self.members.get(number).map(MemberRow::role)
+    }
+
+    /// Returns the member's row, if the number still belongs to the same user.
+    pub(crate) fn member_mut(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
+        let row = self.members.get_mut(&member.number)?;
+        (row.user == member.user).then_some(row)
+    }
+
+    /// Checks that `by` may make an edit. Owners may change everything, and administrators
+    /// everything except roles and owners. Other members may only leave.
+    pub(crate) fn check_permission(&self, by: &str, edit: &GroupEdit) -> Result<(), Outcome> {
+        let Some(role) = self.role(by) else {
+            return Err(rejected(Code::NotFound, NOT_A_MEMBER));
+        };
+        let is_owner = |user: &String| self.role(user) == Some(GroupRole::Owner);
+        let is_allowed = match role {
+            GroupRole::Owner => true,
+            GroupRole::Admin => edit.roles.is_empty() && !edit.remove.iter().any(is_owner),
+            GroupRole::Member | GroupRole::Unspecified => false,
+        };
+        if is_allowed || edit.only_removes(by) {
+            Ok(())
+        } else {
+            Err(rejected(
+                Code::Forbidden,
+                "requires an administrator of the group, or an owner to change roles",
+            ))
+        }
+    }
+
+    /// Applies an edit. Returns false if the group would have too many members.
+    pub(crate) fn apply(&mut self, by: &str, edit: &GroupEdit) -> bool {
+        if !edit.name.is_empty() {
+            self.row.name.clone_from(&edit.name);
+        }
+        if let Some(only_admins_post) = edit.only_admins_post {
+            self.row.only_admins_post = only_admins_post;
+        }
+        for user in &edit.remove {
+            if self.remove(user) && user != by {
+                // The removed member may know the invite code and must not rejoin with it.
+                self.row.invite_hash.clear();
+            }
+        }
+        let removed: BTreeSet<&String> = edit.remove.iter().collect();
+        let add = edit.add.iter().filter(|user| !removed.contains(user));
+        let add: Vec<&str> = add.map(String::as_str).collect();
+        if !self.add(&add, by) {
+            return false;
+        }
+        for assignment in &edit.roles {
+            self.set_role(&assignment.user, assignment.role());
+        }
+        self.ensure_owner();
+        true
+    }
+
+    /// Adds users in the invited state. Returns false if the group would have too many members.
+    pub(crate) fn add(&mut self, users: &[&str], by: &str) -> bool {
+        let taken: Vec<u64> = self.members.keys().copied().collect();
+        let mut slots = group_receipts::free_slots(taken.into_iter());
+        for user in users {
+            if !is_individual(user) || self.numbers.contains_key(*user) {
+                continue;
+            }
+            let Some(slot) = slots.next() else {
+                return false;
+            };
+            let number = group_receipts::member_number(self.row.next_member, slot);
+            self.row.next_member += 1;
+            let member = MemberRow {
+                user: (*user).to_owned(),
+                role: GroupRole::Member.into(),
+                join_state: JoinState::Pending.into(),
+                by: by.to_owned(),
+                since: self.user.next_seq,
+                joined_at: None,
+            };
+            self.members.insert(number, member);
+            self.numbers.insert((*user).to_owned(), number);
+        }
+        true
+    }
+
+    /// Makes the sole member the owner. The creator is not announced to the users they add.
+    pub(crate) fn init_owner(&mut self) {
+        for member in self.members.values_mut() {
+            member.set_role(GroupRole::Owner);
+            member.set_join_state(JoinState::Done);
+            member.by.clear();
+        }
+    }
+
+    fn set_role(&mut self, user: &str, role: GroupRole) {
+        let number = self.numbers.get(user);
+        if let Some(member) = number.and_then(|number| self.members.get_mut(number))
+            && role != GroupRole::Unspecified
+        {
+            member.set_role(role);
+        }
+    }
+
+    /// Removes a member. Returns false if the user is not a member.
+    pub(crate) fn remove(&mut self, user: &str) -> bool {
+        let number = self.numbers.remove(user);
+        number.is_some_and(|number| self.members.remove(&number).is_some())
+    }
+
+    /// If there is no owner, promotes the longest-serving administrator, or else the
+    /// longest-serving member. Invited users come last. App groups have no owner, because only
+    /// service accounts change them.
+    pub(crate) fn ensure_owner(&mut self) {
+        let mut members = self.members.values();
+        if self.name.starts_with(APP_GROUP_PREFIX)
+            || members.any(|member| member.role() == GroupRole::Owner)
+        {
+            return;
+        }
+        let rank =
+            |member: &&mut MemberRow| (member.join_state() != JoinState::Pending, member.role());
+        if let Some(member) = self.members.values_mut().rev().max_by_key(rank) {
+            member.set_role(GroupRole::Owner);
+        }
+    }
+
+    /// Returns the notice that members receive for a change, or `None` if there is nothing to
+    /// announce. Changes to users who are only invited are not disclosed.
+    pub(crate) fn notice_since(&self, before: &Self, notice: GroupNotice) -> Option<GroupNotice> {
+        let is_announced = |member: &&MemberRow| member.join_state() == JoinState::Done;
+        let departed = before.members.iter();
+        let departed = departed.filter(|(number, _)| !self.members.contains_key(number));
+        let removed = departed.map(|(_, member)| member).filter(is_announced);
+        let role_changes = self.members.iter().filter(|(number, member)| {
+            let before = before.members.get(number);
+            before.is_some_and(|before| before.role != member.role)
+        });
+        let roles = role_changes
+            .map(|(_, member)| member)
+            .filter(is_announced)
+            .map(to_group_member);
+        let notice = GroupNotice {
+            removed: removed.map(|member| member.user.clone()).collect(),
+            roles: roles.collect(),
+            ..notice
+        };
+        let has_changes = notice.has_new_avatar
+            || !(notice.removed.is_empty() && notice.roles.is_empty())
+            || self.row.name != before.row.name
+            || self.row.only_admins_post != before.row.only_admins_post;
+        has_changes.then_some(notice)
+    }
+}

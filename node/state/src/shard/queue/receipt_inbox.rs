@@ -1,0 +1,276 @@
+//! Receipts that a user receives for their own messages.
+//!
+//! Receipts have a separate quota, so a full queue does not block them. A watermark has one row per
+//! (peer, status) and gets a new, higher revision whenever it advances. *Expired* receipts are
+//! appended as new rows and never merged. A row is deleted once every device has acknowledged its
+//! revision.
+//!
+//! If a device never acknowledges receipts, the oldest rows are dropped when the quota is reached
+//! or when they exceed the maximum message lifetime. The device is then notified that it missed
+//! everything up to `User.dropped_revision`, and queries the status of its pending messages by id.
+//! Receipts are therefore bounded in number but never lost silently.
+
+use std::ops::Range;
+
+use roost_base::ids::UserId;
+use roost_proto::storage::{Number, Outcome, ReceiptAck, ReceiptRow, User};
+use roost_proto::v1::{Code, Receipt};
+
+use super::cleanup_schedule;
+use crate::shard::engine::apply_context::{ApplyContext, subtract};
+use crate::shard::engine::numbered_rows;
+use crate::shard::engine::outbox::is_watermark;
+use crate::shard::engine::rejection::{done, rejected};
+use crate::storage::Error;
+use crate::storage::keys::Key;
+
+/// Maximum number of receipt rows that one command deletes.
+const TRIM_STEP_ROWS_MAX: usize = 1024;
+
+/// Number of rows read at a time while evicting for a new receipt.
+const EVICT_BATCH_ROWS: usize = 32;
+
+/// Maximum number of rows evicted for one new receipt. This suffices for the largest receipt: an
+/// *expired* receipt with one range per entry that an expiry step scans.
+const EVICT_ROWS_MAX: usize = 4096;
+
+/// Advances a device's receipt revision and deletes the rows that every device has acknowledged.
+pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Outcome, Error> {
+    let Some((mut user, index)) = ctx.device(&ack.user, ack.device)? else {
+        return Ok(rejected(Code::Unauthenticated, "no such device"));
+    };
+    if ack.revision >= user.next_revision {
+        return Ok(rejected(Code::BadCursor, "no such receipt revision"));
+    }
+    if ack.revision <= user.devices[index].receipt_revision {
+        return Ok(done(false));
+    }
+    let trimmed_revision = if user.trimming {
+        // Rows that all devices acknowledged earlier might still exist.
+        0
+    } else {
+        min_acked_revision(&user).unwrap_or_default()
+    };
+    user.devices[index].receipt_revision = ack.revision;
+    if !trim_from(ctx, &ack.user, &mut user, trimmed_revision)? {
+        cleanup_schedule::schedule_trim(ctx, &ack.user, &mut user);
+    }
+    ctx.txn.put_user(&ack.user, user);
+    Ok(done(false))
+}
+
+/// Starts deleting the rows that every device has acknowledged. The caller stores `user`.
+pub(crate) fn start_trim(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    user: &mut User,
+) -> Result<(), Error> {
+    if !trim(ctx, name, user)? {
+        cleanup_schedule::schedule_trim(ctx, name, user);
+    }
+    Ok(())
+}
+
+/// Deletes a bounded number of rows that every device has acknowledged or that belong to a removed
+/// account. Returns true if no such rows remain.
+pub(crate) fn trim(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    user: &mut User,
+) -> Result<bool, Error> {
+    trim_from(ctx, name, user, 0)
+}
+
+/// Stores a receipt from any shard's outbox for a user. Returns false if the user does not exist.
+pub(crate) fn merge(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    receipt: &Receipt,
+) -> Result<bool, Error> {
+    if !ctx.owns(name) || !UserId::is_valid(&receipt.peer) {
+        return Ok(false);
+    }
+    let Some(mut user) = ctx.txn.user(name)?.filter(|user| !user.removed) else {
+        return Ok(false);
+    };
+    let revision = user.next_revision;
+    if is_watermark(receipt) && !replace_watermark(ctx, name, &mut user, receipt)? {
+        return Ok(true);
+    }
+    evict_oldest(ctx, name, &mut user, receipt_bytes(receipt))?;
+    let receipt = Receipt {
+        revision,
+        ..receipt.clone()
+    };
+    let row = ReceiptRow {
+        receipt: Some(receipt.clone()),
+        written_ms: ctx.now(),
+    };
+    add_usage(ctx, &mut user, &receipt);
+    let key = Key::Receipt(ctx.prefix(), name, revision);
+    ctx.txn.put_new_row(&key, &row);
+    user.next_revision += 1;
+    ctx.txn.put_user(name, user);
+    ctx.emit_receipt(name, receipt);
+    Ok(true)
+}
+
+/// Deletes a watermark's previous row and points its index row at the next revision. Returns false
+/// and writes nothing if the watermark does not advance. The caller stores `user`.
+fn replace_watermark(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    user: &mut User,
+    receipt: &Receipt,
+) -> Result<bool, Error> {
+    let prefix = ctx.prefix();
+    let number = user.next_revision;
+    let index = Key::ReceiptIndex(prefix, name, ctx.user_hash(&receipt.peer), receipt.status());
+    let Some(current) = ctx.txn.row::<Number>(&index)? else {
+        ctx.txn.put_new_row(&index, &Number { number });
+        return Ok(true);
+    };
+    let key = Key::Receipt(prefix, name, current.number);
+    let old: ReceiptRow = ctx.txn.row(&key)?.unwrap_or_default();
+    let old = old.receipt.unwrap_or_default();
+    if (receipt.incarnation, receipt.up_to_seq) <= (old.incarnation, old.up_to_seq) {
+        return Ok(false);
+    }
+    // A receipt from an earlier incarnation refers to different messages, so its row is retained
+    // until it is acknowledged.
+    if receipt.incarnation == old.incarnation {
+        ctx.txn.delete_row(&key);
+        subtract_usage(ctx, user, &old);
+    }
+    ctx.txn.put_row(&index, &Number { number });
+    Ok(true)
+}
+
+/// Returns the number of bytes that a receipt counts against the quota. It depends only on fields
+/// that no future version will change, so that the amount added is the amount later subtracted.
+pub(crate) fn receipt_bytes(receipt: &Receipt) -> u64 {
+    /// Size of the key and of the fields common to all receipts.
+    const OVERHEAD_BYTES: usize = 64;
+    /// Size of two seqs.
+    const RANGE_BYTES: usize = 16;
+    let ranges = receipt.ranges.len() + receipt.lost.len();
+    (OVERHEAD_BYTES + receipt.peer.len() + RANGE_BYTES * ranges) as u64
+}
+
+/// Like [`trim`], but skips the rows up to `trimmed_revision`, which are already deleted.
+/// Rescanning that range would iterate over all of its tombstones.
+fn trim_from(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    user: &mut User,
+    trimmed_revision: u64,
+) -> Result<bool, Error> {
+    let up_to = match min_acked_revision(user) {
+        Some(revision) => revision,
+        None if user.removed => user.next_revision,
+        None => return Ok(true),
+    };
+    let revisions = trimmed_revision.saturating_add(1)..up_to.saturating_add(1);
+    let rows = load_rows(ctx, name, revisions, TRIM_STEP_ROWS_MAX)?;
+    let is_done = rows.len() < TRIM_STEP_ROWS_MAX;
+    for (revision, row) in rows {
+        delete_receipt(ctx, name, user, revision, &row.receipt.unwrap_or_default())?;
+    }
+    Ok(is_done)
+}
+
+/// Returns the highest revision that every device has acknowledged, or `None` if there are no
+/// devices.
+fn min_acked_revision(user: &User) -> Option<u64> {
+    let devices = user.devices.iter();
+    devices.map(|device| device.receipt_revision).min()
+}
+
+/// Evicts the oldest rows until a new receipt fits. Also evicts a bounded number of rows that are
+/// older than the maximum message lifetime. The caller stores `user`.
+fn evict_oldest(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    user: &mut User,
+    bytes: u64,
+) -> Result<(), Error> {
+    let oldest_ms = ctx.now().saturating_sub(ctx.limits.receipt_age_max_ms);
+    let max = ctx.limits.receipt_bytes_max;
+    let is_full = |user: &User| user.receipt_bytes.saturating_add(bytes) > max;
+    let has_stale_rows = (1..oldest_ms).contains(&user.receipts_since_ms);
+    if !is_full(user) && !has_stale_rows {
+        return Ok(());
+    }
+    for _ in 0..EVICT_ROWS_MAX / EVICT_BATCH_ROWS {
+        let revisions = user.dropped_revision + 1..user.next_revision;
+        let rows = load_rows(ctx, name, revisions, EVICT_BATCH_ROWS)?;
+        let is_last_batch = rows.len() < EVICT_BATCH_ROWS;
+        for (revision, row) in rows {
+            user.receipts_since_ms = row.written_ms;
+            if !is_full(user) && row.written_ms >= oldest_ms {
+                return Ok(());
+            }
+            let receipt = row.receipt.unwrap_or_default();
+            user.dropped_revision = revision;
+            delete_receipt(ctx, name, user, revision, &receipt)?;
+            ctx.effects.dropped_receipts += 1;
+        }
+        if is_last_batch {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Loads up to `max` existing rows with these revisions.
+fn load_rows(
+    ctx: &ApplyContext<'_, '_>,
+    name: &str,
+    revisions: Range<u64>,
+    max: usize,
+) -> Result<Vec<(u64, ReceiptRow)>, Error> {
+    let prefix = ctx.prefix();
+    let key = move |revision| Key::Receipt(prefix, name, revision);
+    let rows = numbered_rows::rows(&*ctx.txn, revisions, key);
+    rows.take(max).collect()
+}
+
+fn add_usage(ctx: &mut ApplyContext<'_, '_>, user: &mut User, receipt: &Receipt) {
+    let bytes = receipt_bytes(receipt);
+    user.receipt_bytes += bytes;
+    ctx.applied.receipt_bytes += bytes;
+    if user.receipts_since_ms == 0 {
+        user.receipts_since_ms = ctx.now();
+    }
+}
+
+fn subtract_usage(ctx: &mut ApplyContext<'_, '_>, user: &mut User, receipt: &Receipt) {
+    let bytes = receipt_bytes(receipt);
+    user.receipt_bytes = subtract(user.receipt_bytes, bytes);
+    ctx.applied.receipt_bytes = subtract(ctx.applied.receipt_bytes, bytes);
+    if user.receipt_bytes == 0 {
+        user.receipts_since_ms = 0;
+    }
+}
+
+/// Deletes a receipt row, and its index row if the index still points to this revision. The caller
+/// stores `user`.
+fn delete_receipt(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    user: &mut User,
+    revision: u64,
+    receipt: &Receipt,
+) -> Result<(), Error> {
+    let prefix = ctx.prefix();
+    ctx.txn.delete_row(&Key::Receipt(prefix, name, revision));
+    subtract_usage(ctx, user, receipt);
+    if !is_watermark(receipt) {
+        return Ok(());
+    }
+    let index = Key::ReceiptIndex(prefix, name, ctx.user_hash(&receipt.peer), receipt.status());
+    if ctx.txn.row(&index)? == Some(Number { number: revision }) {
+        ctx.txn.delete_row(&index);
+    }
+    Ok(())
+}

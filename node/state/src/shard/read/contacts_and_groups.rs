@@ -1,0 +1,183 @@
+//! Reads of contacts, profiles, topics and groups.
+
+use roost_base::auth::ClusterSecret;
+use roost_proto::accounts::Profile;
+use roost_proto::storage::{
+    GroupReceipts, GroupRow, ItemRow, Lookups, MemberRow, MembershipRow, TopicRow,
+};
+use roost_proto::v1::Contact;
+
+use super::{Reader, decode_rows};
+use crate::shard::engine::numbered_rows;
+use crate::storage::keys::{self, Key};
+use crate::storage::{Column, Error, value};
+
+impl Reader<'_> {
+    /// Returns the users that a user has blocked, in order.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn blocked(&self, name: &str) -> Result<Vec<String>, Error> {
+        let rows = self
+            .store
+            .scan(Column::State, keys::blocks_of(self.prefix, name));
+        let rows = decode_rows(rows, usize::MAX, |key, _, _| {
+            Ok(match key {
+                Key::Block(_, _, blocked) => Some(blocked.to_owned()),
+                _ => None,
+            })
+        });
+        Ok(rows?.into_iter().flatten().collect())
+    }
+
+    /// Returns a user's contact list, in order.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn contacts(&self, name: &str) -> Result<Vec<Contact>, Error> {
+        let rows = self
+            .store
+            .scan(Column::State, keys::contacts_of(self.prefix, name));
+        let rows = decode_rows(rows, usize::MAX, |key, bytes, value| {
+            let contact: Contact = value::decode(key.kind_name(), bytes, value)?;
+            Ok(match key {
+                Key::Contact(_, _, user) => Some(Contact {
+                    user: user.to_owned(),
+                    ..contact
+                }),
+                _ => None,
+            })
+        });
+        Ok(rows?.into_iter().flatten().collect())
+    }
+
+    /// Returns a user's contact entry for `other`, or `None` if `other` is blocked.
+    ///
+    /// # Errors
+    /// Fails if the store fails or the row is corrupt.
+    pub fn contact(&self, name: &str, other: &str) -> Result<Option<Contact>, Error> {
+        let block = Key::Block(self.prefix, name, other);
+        if self.store.get(Column::State, &block.bytes())?.is_some() {
+            return Ok(None);
+        }
+        let key = Key::Contact(self.prefix, name, other);
+        Ok(Some(value::get(self.store, &key)?.unwrap_or_default()))
+    }
+
+    /// Returns the hashes of the peers that a user has already been charged for looking up.
+    ///
+    /// # Errors
+    /// Fails if the store fails or the row is corrupt.
+    pub fn lookups(&self, name: &str) -> Result<Vec<u64>, Error> {
+        let row: Option<Lookups> = value::get(self.store, &Key::Lookups(self.prefix, name))?;
+        Ok(row.unwrap_or_default().peers)
+    }
+
+    /// Whether `peer` has messaged a user recently or has a presence subscription with them.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn is_known_peer(
+        &self,
+        secret: &ClusterSecret,
+        name: &str,
+        peer: &str,
+    ) -> Result<bool, Error> {
+        let contact = self.contact(name, peer)?.unwrap_or_default();
+        if contact.is_subscribed || contact.is_subscriber || contact.is_pending_in {
+            return Ok(true);
+        }
+        let range = keys::senders_of(self.prefix, secret.user_hash(name), secret.user_hash(peer));
+        let first = self.store.scan(Column::State, range).next();
+        Ok(first.transpose()?.is_some())
+    }
+
+    /// Returns a user's profile.
+    ///
+    /// # Errors
+    /// Fails if the store fails or the row is corrupt.
+    pub fn profile(&self, name: &str) -> Result<Profile, Error> {
+        Ok(value::get(self.store, &Key::Profile(self.prefix, name))?.unwrap_or_default())
+    }
+
+    /// Returns one of a user's topics.
+    ///
+    /// # Errors
+    /// Fails if the store fails or the row is corrupt.
+    pub fn topic(&self, name: &str, topic: &str) -> Result<Option<TopicRow>, Error> {
+        value::get(self.store, &Key::Topic(self.prefix, name, topic))
+    }
+
+    /// Returns the names of a user's topics, in order.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn topics(&self, name: &str) -> Result<Vec<String>, Error> {
+        let range = keys::topics_of(self.prefix, name);
+        let rows = self.store.scan(Column::State, range);
+        let names = decode_rows(rows, usize::MAX, |key, _, _| {
+            Ok(match key {
+                Key::Topic(_, _, topic) => Some(topic.to_owned()),
+                _ => None,
+            })
+        });
+        Ok(names?.into_iter().flatten().collect())
+    }
+
+    /// Returns a group and its members with their numbers. Both are empty if the group does not
+    /// exist.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn group(&self, name: &str) -> Result<(GroupRow, Vec<(u64, MemberRow)>), Error> {
+        let (prefix, store) = (self.prefix, self.store);
+        let row: GroupRow = value::get(store, &Key::Group(prefix, name))?.unwrap_or_default();
+        let key = |number| Key::Member(prefix, name, number);
+        let members = numbered_rows::rows(store, 0..u64::MAX, key).collect::<Result<_, _>>()?;
+        Ok((row, members))
+    }
+
+    /// Returns the receipts of a group message, or `None` if they are no longer retained.
+    ///
+    /// # Errors
+    /// Fails if the store fails or the row is corrupt.
+    pub fn group_receipts(&self, name: &str, seq: u64) -> Result<Option<GroupReceipts>, Error> {
+        value::get(self.store, &Key::GroupReceipts(self.prefix, name, seq))
+    }
+
+    /// Returns the address and name of each group that a user belongs to, in order.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn memberships(&self, name: &str) -> Result<Vec<(String, String)>, Error> {
+        let range = keys::memberships_of(self.prefix, name);
+        let rows = self.store.scan(Column::State, range);
+        let groups = decode_rows(rows, usize::MAX, |key, bytes, value| {
+            let row: MembershipRow = value::decode(key.kind_name(), bytes, value)?;
+            Ok(match key {
+                Key::Membership(_, _, group) => Some((group.to_owned(), row.name)),
+                _ => None,
+            })
+        });
+        Ok(groups?.into_iter().flatten().collect())
+    }
+
+    /// Returns a topic's items with their ids, oldest first.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn items(&self, name: &str, topic: &str) -> Result<Vec<(String, ItemRow)>, Error> {
+        let range = keys::items_of(self.prefix, name, topic);
+        let rows = self.store.scan(Column::State, range);
+        let items = decode_rows(rows, usize::MAX, |key, bytes, value| {
+            let item: ItemRow = value::decode(key.kind_name(), bytes, value)?;
+            Ok(match key {
+                Key::Item(_, _, _, id) => Some((id.to_owned(), item)),
+                _ => None,
+            })
+        });
+        let mut items: Vec<_> = items?.into_iter().flatten().collect();
+        items.sort_unstable_by_key(|(_, item)| item.number);
+        Ok(items)
+    }
+}

@@ -1,0 +1,597 @@
+//! A simple reference model of a shard, built from maps and sets. It has no work limits, rows or
+//! watermarks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use roost_proto::storage::{Limits, SendItem};
+use roost_proto::v1::{Code, Status};
+
+use crate::shard::queue::expiry::EXPIRY_RETRY_DELAY_MS;
+use crate::testing::shard_fixture::DAY_MS;
+
+const CLOCK_SKEW_MAX_MS: u64 = 5 * 60 * 1000;
+
+/// Distance by which counters advance after a recovery.
+const LEAP_DISTANCE: u64 = 1 << 32;
+const DEVICE_LEAP_DISTANCE: u32 = (1 << 16) + (1 << 12);
+
+#[derive(Clone, Default)]
+pub(crate) struct Model {
+    pub(crate) now_ms: u64,
+    first_day: u64,
+    pub(crate) users: BTreeMap<String, User>,
+    pub(crate) pairs: BTreeMap<(String, String, u32), PairModel>,
+    segment_ids_max: u64,
+    usage: BTreeMap<(String, u32), UsageModel>,
+    /// Every message ever accepted, except those lost in a recovery.
+    pub(crate) messages: BTreeMap<EntryRef, Message>,
+    /// Number of recoveries so far.
+    recoveries: u32,
+}
+
+/// Identifies a queue entry as (recipient, incarnation, seq).
+pub(crate) type EntryRef = (String, u64, u64);
+
+#[derive(Clone, Default)]
+pub(crate) struct User {
+    pub(crate) incarnation: u64,
+    pub(crate) removed: bool,
+    pub(crate) next_device: u32,
+    pub(crate) devices: Vec<Device>,
+    pub(crate) next_seq: u64,
+    /// Seqs of entries that some device still needs.
+    pub(crate) queue: BTreeSet<u64>,
+    pub(crate) done_seq: u64,
+    /// The highest seq that any device has acknowledged.
+    acked_seq: u64,
+    due_ms: Option<u64>,
+    read: BTreeMap<String, u64>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Device {
+    pub(crate) device: u32,
+    pub(crate) name: String,
+    pub(crate) cursor: u64,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct PairModel {
+    pub(crate) ids: BTreeMap<String, (u64, Result<EntryRef, Code>)>,
+    pub(crate) producers: BTreeMap<u64, (u64, u64)>,
+}
+
+impl PairModel {
+    fn advance(&mut self, limits: &Limits, item: &SendItem, now_ms: u64) {
+        let is_full = self.producers.len() == limits.producers_max as usize;
+        if is_full && !self.producers.contains_key(&item.producer_id) {
+            let lru_producer = self
+                .producers
+                .iter()
+                .min_by_key(|(producer_id, (_, used))| (*used, **producer_id));
+            let lru_producer = *lru_producer.unwrap().0;
+            self.producers.remove(&lru_producer);
+        }
+        self.producers
+            .insert(item.producer_id, (item.position + 1, now_ms));
+    }
+}
+
+/// A sender device's dedup entries, counted in segments that are evicted as a whole.
+#[derive(Clone, Default)]
+struct UsageModel {
+    segments: Vec<SegmentModel>,
+    next_number: u64,
+    evicted_ms: u64,
+}
+
+#[derive(Clone)]
+struct SegmentModel {
+    number: u64,
+    day: u64,
+    ids: u64,
+    newest_ms: u64,
+}
+
+impl UsageModel {
+    fn has_segment(&self, number: u64) -> bool {
+        self.segments.iter().any(|segment| segment.number == number)
+    }
+
+    /// Evicts the oldest segments until a new id fits. Returns false if the oldest segment has a
+    /// send time in the future.
+    fn evict_oldest(&mut self, limits: &Limits, now_ms: u64) -> bool {
+        while self.segments.iter().map(|segment| segment.ids).sum::<u64>() >= limits.sender_ids_max
+        {
+            if self.segments[0].newest_ms > now_ms {
+                return false;
+            }
+            let oldest = self.segments.remove(0);
+            self.evicted_ms = self.evicted_ms.max(oldest.newest_ms);
+        }
+        true
+    }
+
+    /// Counts an id in the newest segment and removes it from segment `previous`. Returns the
+    /// newest segment's number.
+    fn record_id(
+        &mut self,
+        ids_max: u64,
+        now_ms: u64,
+        sent_at_ms: u64,
+        previous: Option<u64>,
+    ) -> u64 {
+        let mut segments = self.segments.iter_mut();
+        if let Some(segment) = segments.find(|segment| Some(segment.number) == previous) {
+            segment.ids -= 1;
+        }
+        let day = now_ms / DAY_MS;
+        if let Some(last) = self.segments.last_mut().filter(|last| last.day < day) {
+            last.newest_ms = (last.day + 1) * DAY_MS + CLOCK_SKEW_MAX_MS;
+        }
+        let last = self.segments.last();
+        if last.is_none_or(|last| last.day < day || last.ids >= ids_max) {
+            self.next_number += 1;
+            self.segments.push(SegmentModel {
+                number: self.next_number,
+                day,
+                ids: 0,
+                newest_ms: 0,
+            });
+        }
+        let newest = self.segments.last_mut().unwrap();
+        newest.ids += 1;
+        newest.newest_ms = newest.newest_ms.max(sent_at_ms);
+        newest.number
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Message {
+    pub(crate) from: String,
+    device: u32,
+    id: String,
+    sent_at_ms: u64,
+    expires_ms: u64,
+    bytes: u64,
+    /// Whether the message counts toward its sender's share, because the queue was more than one
+    /// eighth full when it arrived.
+    counted: bool,
+    pub(crate) acked: bool,
+    pub(crate) expired: bool,
+}
+
+impl Model {
+    pub(crate) fn advance_to(&mut self, now_ms: u64, limits: &Limits) {
+        self.now_ms = now_ms;
+        let day = (now_ms - limits.dedup_window_ms - CLOCK_SKEW_MAX_MS) / DAY_MS;
+        self.first_day = self.first_day.max(day);
+        self.segment_ids_max = (limits.sender_ids_max / 8).max(1);
+    }
+
+    /// Advances all counters, as a recovery does.
+    pub(crate) fn renumber(&mut self) {
+        self.recoveries += 1;
+        for user in self.users.values_mut().filter(|user| !user.removed) {
+            if user.done_seq == user.next_seq - 1 {
+                user.done_seq += LEAP_DISTANCE;
+            }
+            if user.acked_seq == user.next_seq - 1 {
+                user.acked_seq += LEAP_DISTANCE;
+            }
+            user.next_seq += LEAP_DISTANCE;
+            user.next_device += DEVICE_LEAP_DISTANCE;
+        }
+    }
+
+    fn user(&mut self, name: &str) -> Option<&mut User> {
+        self.users.get_mut(name).filter(|user| !user.removed)
+    }
+
+    pub(crate) fn send(
+        &mut self,
+        limits: &Limits,
+        from: &str,
+        device: u32,
+        to: &str,
+        item: &SendItem,
+    ) -> Result<Status, Code> {
+        let exists = self.user(to).is_some();
+        let (now_ms, first_day) = (self.now_ms, self.first_day);
+        let key = (to.to_owned(), from.to_owned(), device);
+        let pair = self.pairs.entry(key).or_default();
+        let usage = self.usage.entry((from.to_owned(), device)).or_default();
+        usage.segments.retain(|segment| segment.day >= first_day);
+        pair.ids
+            .retain(|_, (segment, _)| usage.has_segment(*segment));
+        let window_ms = limits.dedup_window_ms;
+        pair.producers
+            .retain(|_, (_, used_ms)| *used_ms + window_ms >= now_ms);
+        let is_next_position = item.position
+            == pair
+                .producers
+                .get(&item.producer_id)
+                .map_or(1, |(next, _)| *next);
+        let duplicate = pair.ids.get(&item.id).cloned();
+        if let Some((_, response)) = &duplicate {
+            // The message was rejected because the recipient had no account, but the account now
+            // exists.
+            let should_retry = is_next_position && exists && *response == Err(Code::NotFound);
+            if !should_retry {
+                if is_next_position {
+                    pair.advance(limits, item, now_ms);
+                }
+                return response.clone().map(|entry_ref| self.status(&entry_ref));
+            }
+        }
+        match pair.producers.get(&item.producer_id) {
+            Some((next, _)) if item.position < *next => return Err(Code::PositionTaken),
+            Some((next, _)) if item.position > *next => return Err(Code::PositionGap),
+            None if item.position > 1 => return Err(Code::UnknownProducer),
+            _ => {}
+        }
+        if item.sent_at_ms > now_ms + CLOCK_SKEW_MAX_MS {
+            return Err(Code::ClockAhead);
+        }
+        if !usage.evict_oldest(limits, now_ms) {
+            return Err(Code::Overloaded);
+        }
+        let previous = duplicate.map(|(segment, _)| segment);
+        let segment = usage.record_id(self.segment_ids_max, now_ms, item.sent_at_ms, previous);
+        pair.advance(limits, item, now_ms);
+        let response = self.accept(limits, from, device, to, item);
+        let key = (to.to_owned(), from.to_owned(), device);
+        let row = (segment, response.clone());
+        let ids = &mut self.pairs.get_mut(&key).unwrap().ids;
+        ids.insert(item.id.clone(), row);
+        response.map(|_| Status::Accepted)
+    }
+
+    fn accept(
+        &mut self,
+        limits: &Limits,
+        from: &str,
+        device: u32,
+        to: &str,
+        item: &SendItem,
+    ) -> Result<EntryRef, Code> {
+        if item.rejection() != Code::Unspecified {
+            return Err(item.rejection());
+        }
+        let now_ms = self.now_ms;
+        let retained_from_ms = self.first_day * DAY_MS + CLOCK_SKEW_MAX_MS;
+        let evicted_ms = self.usage[&(from.to_owned(), device)].evicted_ms;
+        if item.sent_at_ms < retained_from_ms.max(now_ms - limits.dedup_window_ms)
+            || item.sent_at_ms <= evicted_ms
+        {
+            return Err(Code::IdTooOld);
+        }
+        let bytes = (item.body.len() + item.id.len() + from.len()) as u64;
+        self.user(to).ok_or(Code::NotFound)?;
+        let (entries, queued_bytes) = (self.users[to].queue.len() as u64, self.queued_bytes(to));
+        let counted = entries + 1 > limits.queue_entries_max / 8
+            || queued_bytes + bytes > limits.queue_bytes_max / 8;
+        while let Some(code) = self
+            .capacity_error(limits, from, to, bytes)
+            .filter(|_| counted)
+        {
+            if !self.evict(to) {
+                return Err(code);
+            }
+        }
+        let user = self.user(to).ok_or(Code::NotFound)?;
+        let entry_ref = (to.to_owned(), user.incarnation, user.next_seq);
+        let expires_ms = now_ms + item.ttl_ms;
+        user.queue.insert(user.next_seq);
+        user.next_seq += 1;
+        user.due_ms = Some(user.due_ms.unwrap_or(u64::MAX).min(expires_ms));
+        let message = Message {
+            from: from.to_owned(),
+            device,
+            id: item.id.clone(),
+            sent_at_ms: item.sent_at_ms,
+            expires_ms,
+            bytes,
+            counted,
+            acked: false,
+            expired: false,
+        };
+        self.messages.insert(entry_ref.clone(), message);
+        Ok(entry_ref)
+    }
+
+    /// Returns the error if `bytes` more bytes from a sender do not fit in a queue, or `None` if
+    /// they fit.
+    fn capacity_error(&self, limits: &Limits, from: &str, to: &str, bytes: u64) -> Option<Code> {
+        let (entries, all_bytes) = (self.users[to].queue.len() as u64, self.queued_bytes(to));
+        if entries + 1 > limits.queue_entries_max || all_bytes + bytes > limits.queue_bytes_max {
+            return Some(Code::QueueFull);
+        }
+        let (own_entries, own_bytes) = self.sender_share(to, from);
+        let is_over = own_entries + 1 > limits.queue_entries_max - entries - 1
+            || own_bytes + bytes > limits.queue_bytes_max - all_bytes - bytes;
+        (own_entries > 0 && is_over).then_some(Code::SenderQuota)
+    }
+
+    /// Evicts the oldest entry that some device has acknowledged. Returns false if there is none.
+    fn evict(&mut self, name: &str) -> bool {
+        let first_unacked = self.first_unacked_seq(name);
+        let incarnation = self.users[name].incarnation;
+        let is_acked = |seq: &u64| self.messages[&(name.to_owned(), incarnation, *seq)].acked;
+        let Some(oldest) = self.users[name].queue.iter().copied().find(is_acked) else {
+            return false;
+        };
+        let user = self.users.get_mut(name).unwrap();
+        user.queue.remove(&oldest);
+        if oldest < first_unacked {
+            user.done_seq = oldest;
+        }
+        if user.queue.is_empty() {
+            user.due_ms = None;
+        }
+        true
+    }
+
+    /// Returns a sender's share of a queue as (entries, bytes).
+    pub(crate) fn sender_share(&self, name: &str, from: &str) -> (u64, u64) {
+        let messages = self
+            .queued_messages(name)
+            .filter(|message| message.counted && message.from == from);
+        messages.fold((0, 0), |(entries, bytes), message| {
+            (entries + 1, bytes + message.bytes)
+        })
+    }
+
+    fn queued_messages(&self, name: &str) -> impl Iterator<Item = &Message> {
+        let entry_ref = |user: &User, seq: &u64| (name.to_owned(), user.incarnation, *seq);
+        let users = self.users.get(name).into_iter();
+        users.flat_map(move |user| {
+            let seqs = user.queue.iter();
+            seqs.map(move |seq| &self.messages[&entry_ref(user, seq)])
+        })
+    }
+
+    pub(crate) fn queued_bytes(&self, name: &str) -> u64 {
+        self.queued_messages(name)
+            .map(|message| message.bytes)
+            .sum()
+    }
+
+    fn status(&self, entry_ref: &EntryRef) -> Status {
+        let message = &self.messages[entry_ref];
+        let user = &self.users[&entry_ref.0];
+        // A read mark takes effect only up to the delivered entries.
+        let read = user.read.get(&message.from).copied().unwrap_or(0);
+        let read = read.min(self.first_unacked_seq(&entry_ref.0) - 1);
+        if message.expired {
+            Status::Expired
+        } else if entry_ref.1 == user.incarnation && entry_ref.2 <= read {
+            Status::Read
+        } else if message.acked {
+            Status::Delivered
+        } else {
+            Status::Accepted
+        }
+    }
+
+    pub(crate) fn ack(
+        &mut self,
+        name: &str,
+        device: u32,
+        incarnation: u64,
+        seq: u64,
+    ) -> Result<u64, Code> {
+        let user = self.user(name).ok_or(Code::Unauthenticated)?;
+        let done_seq = user.done_seq;
+        let device_state = user
+            .devices
+            .iter_mut()
+            .find(|candidate| candidate.device == device);
+        let device_state = device_state.ok_or(Code::Unauthenticated)?;
+        if incarnation != user.incarnation || seq >= user.next_seq {
+            return Err(Code::BadCursor);
+        }
+        let before = device_state.cursor;
+        device_state.cursor = before.max(seq);
+        let after = device_state.cursor;
+        user.acked_seq = user.acked_seq.max(after);
+        let acked: Vec<u64> = user.queue.range(before + 1..after + 1).copied().collect();
+        for seq in acked {
+            let entry_ref = (name.to_owned(), incarnation, seq);
+            self.messages.get_mut(&entry_ref).unwrap().acked = true;
+        }
+        self.trim(name);
+        Ok(after.max(done_seq).max(self.users[name].done_seq))
+    }
+
+    pub(crate) fn read(
+        &mut self,
+        name: &str,
+        device: u32,
+        from: &str,
+        incarnation: u64,
+        seq: u64,
+    ) -> Result<(), Code> {
+        let user = self.user(name).ok_or(Code::Unauthenticated)?;
+        let device_state = user
+            .devices
+            .iter()
+            .find(|candidate| candidate.device == device);
+        let device_state = device_state.ok_or(Code::Unauthenticated)?;
+        if incarnation != user.incarnation {
+            return Err(Code::BadCursor);
+        }
+        if seq > device_state.cursor.max(user.done_seq) {
+            return Err(Code::NotDelivered);
+        }
+        let mark = user.read.entry(from.to_owned()).or_default();
+        *mark = (*mark).max(seq);
+        Ok(())
+    }
+
+    /// Returns the first queued seq that no device has acknowledged.
+    fn first_unacked_seq(&self, name: &str) -> u64 {
+        let Some(user) = self.users.get(name) else {
+            return 1;
+        };
+        let is_acked = |seq: &u64| self.messages[&(name.to_owned(), user.incarnation, *seq)].acked;
+        let first = user.queue.iter().copied().find(|seq| !is_acked(seq));
+        first.unwrap_or(user.next_seq)
+    }
+
+    pub(crate) fn add_device(
+        &mut self,
+        limits: &Limits,
+        name: &str,
+        device: &str,
+    ) -> Result<(u32, u64), Code> {
+        let user = self.users.entry(name.to_owned()).or_insert(User {
+            removed: true,
+            next_device: 1,
+            ..User::default()
+        });
+        if user.removed {
+            let first = u64::from(self.recoveries) * LEAP_DISTANCE;
+            *user = User {
+                incarnation: user.incarnation.max(first) + 1,
+                next_device: user.next_device.max(self.recoveries * DEVICE_LEAP_DISTANCE),
+                next_seq: 1,
+                ..User::default()
+            };
+        }
+        if let Some(device_state) = user
+            .devices
+            .iter()
+            .find(|device_state| device_state.name == device)
+        {
+            return Ok((device_state.device, user.incarnation));
+        }
+        if user.devices.len() >= limits.devices_max as usize {
+            return Err(Code::TooManyDevices);
+        }
+        let cursor = if user.devices.is_empty() {
+            user.done_seq
+        } else {
+            user.done_seq.max(user.acked_seq)
+        };
+        user.devices.push(Device {
+            device: user.next_device,
+            name: device.to_owned(),
+            cursor,
+        });
+        user.next_device += 1;
+        Ok((user.next_device - 1, user.incarnation))
+    }
+
+    pub(crate) fn remove_device(&mut self, name: &str, device: &str) -> Result<(), Code> {
+        let user = self.user(name).ok_or(Code::NotFound)?;
+        let before = user.devices.len();
+        user.devices
+            .retain(|device_state| device_state.name != device);
+        if user.devices.len() < before {
+            self.trim(name);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove_account(&mut self, name: &str) -> Result<(), Code> {
+        let user = self.users.get_mut(name).ok_or(Code::NotFound)?;
+        if user.removed {
+            return Ok(());
+        }
+        user.removed = true;
+        user.devices.clear();
+        user.read.clear();
+        user.due_ms = None;
+        let (incarnation, removed_seqs) = (user.incarnation, std::mem::take(&mut user.queue));
+        user.done_seq = user.next_seq - 1;
+        for seq in removed_seqs {
+            self.on_entry_removed((name.to_owned(), incarnation, seq));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn expire(&mut self, name: &str) {
+        let (now_ms, first_unacked) = (self.now_ms, self.first_unacked_seq(name));
+        let Some(user) = self.users.get_mut(name).filter(|user| !user.removed) else {
+            return;
+        };
+        if user.due_ms.is_none_or(|due_ms| due_ms > now_ms) {
+            return;
+        }
+        let (mut next_ms, mut removed_seqs) = (u64::MAX, Vec::new());
+        for seq in user.queue.clone() {
+            let entry_ref = (name.to_owned(), user.incarnation, seq);
+            let message = &self.messages[&entry_ref];
+            if message.expires_ms > now_ms {
+                next_ms = next_ms.min(message.expires_ms);
+            } else if message.acked && seq > first_unacked {
+                next_ms = next_ms.min(now_ms + EXPIRY_RETRY_DELAY_MS);
+            } else {
+                user.queue.remove(&seq);
+                removed_seqs.push(entry_ref);
+            }
+        }
+        user.due_ms = Some(next_ms).filter(|_| !user.queue.is_empty());
+        if !removed_seqs.is_empty() {
+            user.done_seq = match user.queue.first() {
+                Some(first) => user.done_seq.max(first - 1),
+                None => user.next_seq - 1,
+            };
+            for entry_ref in removed_seqs {
+                self.on_entry_removed(entry_ref);
+            }
+            self.trim(name);
+        }
+    }
+
+    /// Handles a message leaving its queue. If no device acknowledged it, it is recorded as expired
+    /// for a new dedup window, unless its id has since been reused for another message.
+    fn on_entry_removed(&mut self, entry_ref: EntryRef) {
+        let message = self.messages.get_mut(&entry_ref).unwrap();
+        message.expired = !message.acked;
+        if !message.expired {
+            return;
+        }
+        let key = (entry_ref.0.clone(), message.from.clone(), message.device);
+        let ids = &mut self.pairs.get_mut(&key).unwrap().ids;
+        let usage = self.usage.entry((message.from.clone(), message.device));
+        let usage = usage.or_default();
+        usage
+            .segments
+            .retain(|segment| segment.day >= self.first_day);
+        let existing = ids
+            .get(&message.id)
+            .filter(|(segment, _)| usage.has_segment(*segment));
+        let is_replaceable =
+            |response| [Ok(entry_ref.clone()), Err(Code::IdTooOld)].contains(response);
+        if existing.is_some_and(|(_, response)| !is_replaceable(response)) {
+            return;
+        }
+        let previous = existing.map(|(segment, _)| *segment);
+        let (now_ms, sent_at_ms) = (self.now_ms, message.sent_at_ms);
+        let segment = usage.record_id(self.segment_ids_max, now_ms, sent_at_ms, previous);
+        ids.insert(message.id.clone(), (segment, Ok(entry_ref)));
+    }
+
+    /// Deletes the entries that no device still needs.
+    fn trim(&mut self, name: &str) {
+        let Some(user) = self.users.get_mut(name) else {
+            return;
+        };
+        if let Some(slowest) = user.devices.iter().map(|device| device.cursor).min() {
+            user.done_seq = user.done_seq.max(slowest);
+        }
+        let retained_seqs = user.queue.split_off(&(user.done_seq + 1));
+        let (incarnation, removed_seqs) = (
+            user.incarnation,
+            std::mem::replace(&mut user.queue, retained_seqs),
+        );
+        if user.queue.is_empty() {
+            user.due_ms = None;
+        }
+        for seq in removed_seqs {
+            self.on_entry_removed((name.to_owned(), incarnation, seq));
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! A scenario in which Ann's account is erased.
+
+use roost_proto::v1::Status;
+
+use super::shard_fixture::*;
+
+/// The two phone numbers share no prefix, because table files prefix-compress adjacent keys.
+pub const ANN: &str = "+4915112345678";
+pub const BOB: &str = "+33698765432";
+
+/// Has Ann and Bob exchange messages and fetch all but one in each direction, then removes Ann's
+/// account. Calls `after_step` after each step.
+pub fn remove_ann(shard: &mut Shard, after_step: &mut impl FnMut(&Shard)) {
+    let mut step = |shard: &mut Shard, command| {
+        let outcome = shard.apply_one(command);
+        after_step(shard);
+        outcome
+    };
+    for user in [ANN, BOB] {
+        step(shard, add(user, "phone"));
+    }
+    for (from, to) in [(ANN, BOB), (BOB, ANN)] {
+        for position in 1..=2 {
+            assert_eq!(
+                shard.send_one(from, to, item(position)),
+                Ok(Status::Accepted)
+            );
+            step(shard, ack(to, 1, 1, position));
+            step(shard, read(to, 1, from, position));
+            shard.relay_outbox();
+        }
+        let newest = shard.user(from).next_revision - 1;
+        step(shard, receipt_ack(from, 1, newest));
+        assert_eq!(shard.send_one(from, to, item(3)), Ok(Status::Accepted));
+    }
+    step(shard, remove_account(ANN));
+}
+
+/// Has Bob fetch the remaining messages and receipts from Ann.
+pub fn fetch_remaining(shard: &mut Shard) {
+    shard.relay_outbox();
+    assert_eq!(shard.ack(BOB, 1, 3), Ok((3, false)));
+    shard.relay_outbox();
+    let newest = shard.user(BOB).next_revision - 1;
+    assert_eq!(shard.execute(receipt_ack(BOB, 1, newest)), Ok(false));
+}
+
+pub fn contains_ann(bytes: &[u8]) -> bool {
+    bytes
+        .windows(ANN.len())
+        .any(|window| window == ANN.as_bytes())
+}
