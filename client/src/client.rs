@@ -83,7 +83,7 @@ const ACK_WAITERS_MAX: usize = 1024;
 /// let mut entries = client.entries();
 /// while let Some(entry) = entries.next().await {
 ///     if let Incoming::Delivery(delivery) = &entry {
-///         println!("{:?}", crate::message_text(&delivery.envelope));
+///         println!("{:?}", roost_client::message_text(&delivery.envelope));
 ///     }
 ///     // Acknowledge an entry only after storing it: the server then deletes it.
 ///     client.ack(entry.cursor());
