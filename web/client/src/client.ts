@@ -303,8 +303,11 @@ export class Roost {
   async setBlocked(user: string, isBlocked: boolean): Promise<void> {
     await this.accounts.setBlocked({ user, blocked: isBlocked })
     await this.#update([user], (tx) => updateProfile(tx, user, { isBlocked }))
-    if (isBlocked) this.#onlineDevices.delete(user)
-    else this.requestPresence(user)
+    if (!isBlocked) return this.requestPresence(user)
+    this.#onlineDevices.delete(user)
+    // The server has already reported this user as offline, but a presence that this session sent
+    // during the call can arrive after that report. Events within a session stay in order.
+    this.#sendPresence(false, user)
   }
 
   /**
@@ -735,17 +738,15 @@ export class Roost {
         this.#reconnector?.flushChat(message.chat)
         return
       case 'send-typing':
-        this.#sendEphemeral(message.chat, (reconnector) =>
-          reconnector.sendTyping(message.chat, message.isTyping),
-        )
+        this.#sendEphemeral(message.chat, (reconnector, isBlocked) => {
+          if (!isBlocked) reconnector.sendTyping(message.chat, message.isTyping)
+        })
         return
       case 'profile':
         if (this.#reconnector) this.refreshProfile(message.user)
         return
       case 'send-presence':
-        this.#sendEphemeral(message.to, (reconnector) =>
-          reconnector.sendPresence(message.isOnline, message.to),
-        )
+        this.#sendPresenceIfLeader(message.isOnline, message.to)
         // Another tab went inactive, but this one is still active.
         if (!message.to && !message.isOnline && this.#isPresent) this.#sendPresence(true)
         return
@@ -778,24 +779,33 @@ export class Roost {
   }
 
   /**
-   * Sends an ephemeral event unless its recipient is blocked. The client must check this, because
-   * the server does so only for presence that is broadcast to all contacts.
+   * If this tab holds the connection, calls `send` with whether the recipient is blocked. The server
+   * checks this only for presence that is broadcast to all contacts.
    */
-  #sendEphemeral(to: string | undefined, send: (reconnector: Reconnector) => void): void {
+  #sendEphemeral(
+    to: string | undefined,
+    send: (reconnector: Reconnector, isBlocked: boolean) => void,
+  ): void {
     const reconnector = this.#reconnector
     if (!reconnector) return
     if (!to) {
-      send(reconnector)
+      send(reconnector, false)
       return
     }
     this.#options.store
       .read((tx) => tx.get('profiles', to))
-      .then((profile) => profile?.isBlocked || send(reconnector), console.warn)
+      .then((profile) => send(reconnector, Boolean(profile?.isBlocked)), console.warn)
   }
 
   #sendPresence(isOnline: boolean, to?: string): void {
-    this.#sendEphemeral(to, (reconnector) => reconnector.sendPresence(isOnline, to))
+    this.#sendPresenceIfLeader(isOnline, to)
     this.#election.broadcast({ type: 'send-presence', isOnline, to })
+  }
+
+  #sendPresenceIfLeader(isOnline: boolean, to?: string): void {
+    this.#sendEphemeral(to, (reconnector, isBlocked) => {
+      if (!isBlocked || !isOnline) reconnector.sendPresence(isOnline, to)
+    })
   }
 
   /**

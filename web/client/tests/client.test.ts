@@ -542,17 +542,30 @@ test('a handler that hangs in one chat still serves the others, and skips bot re
   assert.match((await roost.getMessages(BOB, 1))[0]?.id ?? '', /^reply\./)
 })
 
-test('a blocked user gets no ephemeral events', async (test, server) => {
-  mockRpc(test, () => new Uint8Array())
+test('the last event that a blocked user receives is an offline presence', async (test, server) => {
   const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()
+  await until(roost, () => roost.connection.type === 'online')
+  const nextEvent = async () => {
+    const { case: type, value } = await socket.received.next()
+    assert.ok(type === 'ephemeral')
+    return [value.to, value.event.case === 'presence' ? value.event.value.online : 'typing']
+  }
+  roost.setPresence(true)
+  assert.deepEqual(await nextEvent(), ['', true])
+  // This presence races with the offline presence that the server sends for the block.
+  mockRpc(test, () => {
+    roost.requestPresence(BOB)
+    return new Uint8Array()
+  })
   await roost.setBlocked(BOB, true)
   for (const user of [BOB, 'carol']) {
     roost.requestPresence(user)
     roost.sendTyping(user, true)
   }
-  const signal = await socket.received.next()
-  assert.equal(signal.case === 'ephemeral' && signal.value.to, 'carol')
+  assert.deepEqual(await nextEvent(), [BOB, true])
+  assert.deepEqual(await nextEvent(), [BOB, false])
+  assert.deepEqual(await nextEvent(), ['carol', true])
 })
 
 test('a large address book is looked up in batches', async (test, server) => {
