@@ -361,7 +361,8 @@ test('a redelivered message is shown once, and both of its refs resolve', async 
   await scenario.push(JUMP + 7n, 'one', { device: 2 })
   await scenario.push(JUMP + 8n, 'one', { sentAtMs: BACKUP_MS + WINDOW_MS })
   assert.deepEqual(await scenario.rendered(), ['edited', 'deleted', 'lost', 'one', 'one'])
-  const { reactions, messageRef: current } = await scenario.message(0)
+  const { reactions, messageRef: current, queuePosition } = await scenario.message(0)
+  assert.equal(queuePosition?.seq, Number(JUMP + 1n))
   assert.deepEqual(
     [reactions, current?.seq, (await scenario.roost.getChat(BOB)).unread],
     [{ [BOB]: '👍' }, Number(JUMP + 1n), 6],

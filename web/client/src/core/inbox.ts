@@ -309,10 +309,10 @@ class EntryHandler {
     }
     // A message that was deleted locally stays deleted.
     if (stored?.id !== this.envelope.id) return chat.id
-    const message = {
+    const message: Message = {
       ...stored,
       messageRef,
-      at: queuePosition,
+      queuePosition,
       content: await applyReupload(tx, stored, content),
     }
     if (this.#isOwn && stored.messageRef?.seq !== messageRef.seq) {
