@@ -397,14 +397,17 @@ async function newMessagesWhileScrolledUp() {
     async () => (await waitForBobMessage('Out of sight')).status.type === 'read',
   )
 
-  await bob.send(ANN, `${'Long story. '.repeat(400)}The needle`)
+  await bob.send(ANN, `The needle. ${'Long story. '.repeat(400)}`)
   await waitForText('Read more')
   await fill('input[type=search]', 'needle')
   await waitForSelector('.chat-list mark')
   await ann.run(() => document.querySelector('.chat-list mark').click())
-  await inPage(() =>
-    document.querySelector('li[aria-current] .bubble')?.textContent.includes('The needle'),
-  )
+  await inPage(() => {
+    const match = document.querySelector('li[aria-current] .bubble mark')
+    const box = match?.getBoundingClientRect()
+    return box && document.elementFromPoint(box.left + 2, box.top + box.height / 2) === match
+  })
+  await takeScreenshot('search-match')
   await fill('input[type=search]', '')
 }
 
@@ -440,6 +443,23 @@ async function renameBlockAndArchive() {
   await takeScreenshot('blocked')
   await press('Unblock')
   await waitForSelector('textarea')
+}
+
+async function forwardTargets() {
+  const group = 'group.announcements'
+  await bob.accounts.createGroup({ group, name: 'Announcements', members: [ANN] })
+  await bob.send(group, 'Opening hours')
+  await navigate(`#chat/${group}`)
+  await waitForText('Opening hours')
+  const sortKey = await inPage(() => document.querySelector('li[data-sort-key]')?.dataset.sortKey)
+  await navigate(`#forward/${group}/${sortKey}`)
+  const isOffered = (expected) => {
+    const names = [...document.querySelectorAll('label.row b')].map((name) => name.textContent)
+    return names.length > 0 && names.includes('Announcements') === expected
+  }
+  await inPage(isOffered, true)
+  await bob.accounts.changeGroup({ group, onlyAdminsPost: true })
+  await inPage(isOffered, false)
 }
 
 async function signInAgain() {
@@ -485,6 +505,7 @@ try {
     scrollFromUnread,
     newMessagesWhileScrolledUp,
     leaveAndReturn,
+    forwardTargets,
   ])
     await step()
 } catch (error) {

@@ -5,8 +5,11 @@ import { isGroup } from 'roost-client'
 
 export type Route =
   | { type: 'chats'; isArchive: boolean }
-  /** `focusSortKey` identifies a message to scroll to. */
-  | { type: 'chat'; chat: string; focusSortKey?: number }
+  /**
+   * `focusSortKey` identifies a message to scroll to, and `match` the start and end offsets of a
+   * search match in its text.
+   */
+  | { type: 'chat'; chat: string; focusSortKey?: number; match?: [number, number] }
   | { type: 'info'; chat: string }
   | { type: 'panel'; panel: PanelName }
   | { type: 'signIn' }
@@ -28,6 +31,8 @@ export type PanelName = (typeof PANEL_NAMES)[number]
 
 export const chatPath = (chat: string, focusSortKey?: number): string =>
   `#chat/${encodeURIComponent(chat)}${focusSortKey === undefined ? '' : `/${focusSortKey}`}`
+export const searchResultPath = (chat: string, sortKey: number, match: [number, number]): string =>
+  `${chatPath(chat, sortKey)}/${match.join('-')}`
 export const chatInfoPath = (chat: string): string => `#info/${encodeURIComponent(chat)}`
 export const forwardPath = (chat: string, sortKey: number): string =>
   `#forward/${encodeURIComponent(chat)}/${sortKey}`
@@ -130,8 +135,11 @@ const CHAT_ID = /^(\+\d{7,15}|~?[a-z][a-z0-9._-]{0,63})$/
 function parseRoute(hash: string): Route {
   const [name = '', first = '', second = '', third = ''] = hash.slice(1).split('/').map(safeDecode)
   const isChat = CHAT_ID.test(first)
-  if (name === 'chat' && isChat)
-    return { type: 'chat', chat: first, focusSortKey: Number(second) || undefined }
+  if (name === 'chat' && isChat) {
+    const [start = 0, end = 0] = third.split('-').map(Number)
+    const match: [number, number] | undefined = start < end ? [start, end] : undefined
+    return { type: 'chat', chat: first, focusSortKey: Number(second) || undefined, match }
+  }
   if (name === 'info' && isChat) return { type: 'info', chat: first }
   if (
     (name === 'forward' || name === 'receipts' || name === 'image') &&

@@ -13,7 +13,7 @@ import { elementStrings } from '../element/strings'
 import { excerpt, previewText } from '../excerpt'
 import { useChat, useChats, useQuery } from '../hooks'
 import { formatListTime, strings } from '../i18n'
-import { chatPath, navigate, panelPath } from '../routes'
+import { chatPath, navigate, panelPath, searchResultPath } from '../routes'
 
 export function ChatList(props: {
   current?: string
@@ -237,13 +237,11 @@ const SEARCH_RESULTS_MAX = 50
 function MessageResult({ message, query }: { message: MessageView; query: string }): ReactNode {
   const chat = useChat(message.chat)
   const text = getText(message.content)
-  const matchIndex = text.toLocaleLowerCase().indexOf(query.toLocaleLowerCase())
-  // Only an exact match is highlighted.
-  const [start, end] = matchIndex < 0 ? [0, 0] : [matchIndex, matchIndex + query.length]
+  const [start, end] = findMatch(text, query)
   const from = Math.max(0, start - 20)
   return (
     <li>
-      <a className="chat-item" href={chatPath(message.chat, message.sortKey)}>
+      <a className="chat-item" href={searchResultPath(message.chat, message.sortKey, [start, end])}>
         <Avatar id={message.chat} profile={chat?.profile} />
         <span className="name">
           <bdi className="truncate">{displayName(message.chat, chat?.profile)}</bdi>
@@ -260,6 +258,19 @@ function MessageResult({ message, query }: { message: MessageView; query: string
       </a>
     </li>
   )
+}
+
+/**
+ * Returns the start and end offsets of the query, or else of one of its words. The range is empty if
+ * the text matches only when accents are ignored.
+ */
+function findMatch(text: string, query: string): [number, number] {
+  const lowercase = text.toLocaleLowerCase()
+  for (const term of [query, ...query.split(/\s+/)]) {
+    const start = lowercase.indexOf(term.toLocaleLowerCase())
+    if (start >= 0) return [start, start + term.length]
+  }
+  return [0, 0]
 }
 
 function EmptyChatList(): ReactNode {

@@ -13,6 +13,11 @@ export interface PendingAttachment {
   key: number
   name: string
   bytes: number
+  /**
+   * Whether the file was submitted and is being stored. Storing continues after the composer
+   * unmounts, and the next composer must not send the file again.
+   */
+  isSending?: boolean
   /** `mayHaveLocation`: the file is sent with metadata that may include GPS coordinates. */
   ready: Promise<Partial<PreparedImage> & { content: Blob; mayHaveLocation: boolean }>
 }
@@ -43,6 +48,7 @@ export interface Attachments {
   hasSkipped: boolean
   add: (files: Iterable<File>) => void
   remove: (files: PendingAttachment[]) => void
+  setSending: (files: PendingAttachment[], isSending: boolean) => void
 }
 
 /** Unsent files by user and chat. They are kept while the user switches chats. */
@@ -72,10 +78,17 @@ export function useAttachments(chat: string): Attachments {
   }
   const remove = (removed: PendingAttachment[]): void => {
     setSkipped(false)
-    update((previous) => previous.filter((file) => !removed.includes(file)))
+    update((previous) => previous.filter((file) => !includes(removed, file)))
   }
-  return { files, hasSkipped, add, remove }
+  const setSending = (changed: PendingAttachment[], isSending: boolean): void =>
+    update((previous) =>
+      previous.map((file) => (includes(changed, file) ? { ...file, isSending } : file)),
+    )
+  return { files, hasSkipped, add, remove, setSending }
 }
+
+const includes = (files: PendingAttachment[], file: PendingAttachment): boolean =>
+  files.some(({ key }) => key === file.key)
 
 const NONE: PendingAttachment[] = []
 
@@ -118,7 +131,7 @@ function AttachmentItem({
   useEffect(() => void file.ready.then(({ thumbnail }) => setThumbnail(thumbnail)), [file])
   const url = useThumbnailUrl(thumbnail)
   return (
-    <li title={file.name}>
+    <li title={file.name} aria-busy={file.isSending}>
       {url ? (
         <img src={url} alt={file.name} />
       ) : (
@@ -134,7 +147,9 @@ function AttachmentItem({
           </span>
         </>
       )}
-      <IconButton icon="close" label={strings.cancelFile(file.name)} onPress={onRemove} />
+      {!file.isSending && (
+        <IconButton icon="close" label={strings.cancelFile(file.name)} onPress={onRemove} />
+      )}
     </li>
   )
 }

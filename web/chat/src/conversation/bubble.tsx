@@ -16,7 +16,7 @@ import { ConfirmDialog } from '../components/panel'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { excerpt } from '../excerpt'
 import { useMembers, useRoost } from '../hooks'
-import { formatTime, strings } from '../i18n'
+import { formatListTime, formatTime, strings } from '../i18n'
 import { errorCodeMessage, uploadErrorMessage } from '../i18n/error_messages'
 import { navigate, navigateToMessage, receiptsPath } from '../routes'
 import { CanSendContext, type ComposerMode } from './composer_mode'
@@ -34,11 +34,13 @@ export function Bubble(props: {
   message: MessageView
   name: string
   showAuthor: boolean
+  /** Whether the message was written before the day that it is listed under. */
+  isFromEarlierDay: boolean
   /** Whether the user navigated to this message. */
   isHighlighted: boolean
   onComposerMode: (mode: ComposerMode) => void
 }): ReactNode {
-  const { message, name, showAuthor, isHighlighted, onComposerMode } = props
+  const { message, name, showAuthor, isFromEarlierDay, isHighlighted, onComposerMode } = props
   const { content, status, reactions, reply } = message
   const [isMenuOpen, setMenuOpen] = useState(false)
   const [isDeleting, setDeleting] = useState(false)
@@ -87,7 +89,7 @@ export function Bubble(props: {
         <Body message={message} isPending={isPending} isExpanded={isHighlighted}>
           <span className="meta">
             {message.isEdited && !isDeleted && strings.edited}{' '}
-            <time>{formatTime(message.timestampMs)}</time>
+            <time>{(isFromEarlierDay ? formatListTime : formatTime)(message.timestampMs)}</time>
             {!isUploading && <StatusTick status={status} />}
           </span>
         </Body>

@@ -53,7 +53,9 @@ export function Composer(props: {
   const notifyTyping = useTypingNotifier(chat.id)
   const hasFinePointer = !matchMedia('(pointer: coarse)').matches
 
-  const hasFiles = attachments.files.length > 0 && mode?.type !== 'edit'
+  const files = mode?.type === 'edit' ? [] : attachments.files.filter((file) => !file.isSending)
+  const hasFiles = files.length > 0
+  const isTrayShown = attachments.files.length > 0 && mode?.type !== 'edit'
   const canSubmit = hasFiles || text.trim() !== ''
 
   useEffect(() => {
@@ -89,11 +91,10 @@ export function Composer(props: {
   const submit = (event?: FormEvent): void => {
     event?.preventDefault()
     const isFirst = inFlight.current.length === 0
-    const files = hasFiles ? attachments.files.filter((file) => !submitted.has(file)) : []
     const submission = { text: unsubmittedText(text), files, mode: isFirst ? mode : undefined }
     if (!submission.text.trim() && files.length === 0) return
     inFlight.current.push(submission)
-    for (const file of files) submitted.add(file)
+    attachments.setSending(files, true)
     saveDraft(undefined)
     notifyTyping(false)
     textarea.current?.focus()
@@ -105,8 +106,7 @@ export function Composer(props: {
         setError(hasFiles && isStoreFull(error) ? strings.noSpaceForFile : errorMessage(error))
       })
       .finally(() => {
-        for (const { files } of inFlight.current.splice(0))
-          for (const file of files) submitted.delete(file)
+        for (const { files } of inFlight.current.splice(0)) attachments.setSending(files, false)
       })
   }
   const handleKeyDown = (event: KeyboardEvent): void => {
@@ -149,7 +149,7 @@ export function Composer(props: {
         )}
         <div className="wide">
           {mode && <ComposerContext mode={mode} onCancel={onDone} />}
-          {hasFiles && <AttachmentTray {...attachments} />}
+          {isTrayShown && <AttachmentTray {...attachments} />}
           <ErrorMessage text={error || (attachments.hasSkipped ? strings.emptyFile : '')} />
           <textarea
             ref={textarea}
@@ -186,12 +186,6 @@ export function Composer(props: {
 
 const stripPrefix = (text: string, prefix: string): string =>
   text.startsWith(prefix) ? text.slice(prefix.length) : text
-
-/**
- * Files that are being stored. Storing can continue after the composer unmounts, and the next
- * composer must not send the same files again.
- */
-const submitted = new WeakSet<PendingAttachment>()
 
 /** Sends a submission. The text becomes the caption of the last file. */
 async function sendSubmission(

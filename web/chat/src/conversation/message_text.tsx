@@ -2,6 +2,7 @@ import { type ReactNode, useState } from 'react'
 import { flushSync } from 'react-dom'
 import { excerpt } from '../excerpt'
 import { strings } from '../i18n'
+import { useRoute } from '../routes'
 
 /**
  * Initially displayed length of a message, in UTF-16 code units. Each "Read more" quadruples it.
@@ -23,7 +24,8 @@ export function MessageText({
   isExpanded?: boolean
 }): ReactNode {
   const [length, setLength] = useState(INITIAL_LENGTH)
-  if (text.length <= length || (isExpanded && !STACKED_MARKS.test(text))) return linkify(text)
+  if (isExpanded && !STACKED_MARKS.test(text)) return <TextWithMatch text={text} />
+  if (text.length <= length) return linkify(text)
   // Do not make a truncated URL clickable, because it would point to the wrong address.
   const [start = '', truncatedLink = ''] = excerpt(text, length).split(/(https?:\/\/\S*)$/)
   return (
@@ -39,6 +41,25 @@ export function MessageText({
       >
         {strings.readMore}
       </button>
+    </>
+  )
+}
+
+/** Renders the text with the search match in the current route highlighted. */
+function TextWithMatch({ text }: { text: string }): ReactNode {
+  const route = useRoute()
+  if (route.type !== 'chat' || !route.match) return linkify(text)
+  let [start, end] = route.match
+  // Highlight a link as a whole, because each part of a split link would point to a wrong address.
+  for (const { 0: link, index } of text.matchAll(new RegExp(LINK, 'gu'))) {
+    if (index < end && start < index + link.length)
+      [start, end] = [Math.min(start, index), Math.max(end, index + link.length)]
+  }
+  return (
+    <>
+      {linkify(text.slice(0, start))}
+      <mark>{linkify(text.slice(start, end))}</mark>
+      {linkify(text.slice(end))}
     </>
   )
 }

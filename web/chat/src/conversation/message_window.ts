@@ -17,6 +17,8 @@ const PREFETCH_DISTANCE_PX = 800
  * for jumping to the end is shown instead.
  */
 const AT_END_DISTANCE_PX = 32
+/** Space left above a message that is scrolled to, for the day label and the unread divider. */
+const TOP_MARGIN_MIN_PX = 96
 
 interface WindowRange {
   limit: number
@@ -109,14 +111,9 @@ export function useMessageWindow(
     if (!found) return
     scrollTarget.current = undefined
     // Avoid `scrollIntoView`, which would also scroll the page that embeds `<roost-chat>`.
-    const centerOf = (box: DOMRect): number => box.top + box.height / 2
     if (wantsEnd.current) scroller.current?.scrollTo(0, 0)
-    else
-      scroller.current?.scrollBy(
-        0,
-        centerOf(found.getBoundingClientRect()) -
-          centerOf(scroller.current.getBoundingClientRect()),
-      )
+    else if (scroller.current)
+      scrollToCenter(scroller.current, found.querySelector('mark') ?? found)
     wantsEnd.current = false
     saveAnchor()
   })
@@ -133,6 +130,13 @@ export function useMessageWindow(
     checkScrollPosition()
   }
   return { messages, hasOlder, isAtEnd, scrollToEnd, onScroll }
+}
+
+/** Centers `target`. If it is taller than the viewport, shows its beginning instead. */
+function scrollToCenter(scroller: HTMLElement, target: Element): void {
+  const [viewport, box] = [scroller.getBoundingClientRect(), target.getBoundingClientRect()]
+  const margin = Math.max((viewport.height - box.height) / 2, TOP_MARGIN_MIN_PX)
+  scroller.scrollBy(0, box.top - viewport.top - margin)
 }
 
 /**

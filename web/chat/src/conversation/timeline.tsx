@@ -95,6 +95,7 @@ export function Timeline(props: {
                 <MessageGroupView
                   key={group.messages[0]?.sortKey}
                   group={group}
+                  day={day}
                   count={firstUnread.count}
                   name={name}
                   isGroup={isGroup(chat.id)}
@@ -142,13 +143,15 @@ function DeliveryHint({ name, sentAtMs }: { name: string; sentAtMs: number }): R
 
 function MessageGroupView(props: {
   group: MessageGroup
+  /** Start of the day that the group is listed under, in ms since the epoch. */
+  day: number
   count: number
   name: string
   isGroup: boolean
   highlightedKey?: number
   onComposerMode: (mode: ComposerMode) => void
 }): ReactNode {
-  const { group, count, name, isGroup, highlightedKey, onComposerMode } = props
+  const { group, day, count, name, isGroup, highlightedKey, onComposerMode } = props
   const [first] = group.messages
   const divider = group.isFirstUnread && (
     <p className="unread-divider">
@@ -171,6 +174,7 @@ function MessageGroupView(props: {
           key={message.sortKey}
           message={message}
           name={name}
+          isFromEarlierDay={message.timestampMs < day}
           isHighlighted={message.sortKey === highlightedKey}
           showAuthor={isGroup && !group.isOwn && index === 0}
           onComposerMode={onComposerMode}

@@ -1,14 +1,21 @@
 /** Panel for forwarding a message to other chats. */
 
 import { type ReactNode, useState } from 'react'
-import { isImage, type MessageView, prepareImage, type Roost, SYSTEM_CHAT } from 'roost-client'
+import {
+  GroupRole,
+  isImage,
+  type MessageView,
+  prepareImage,
+  type Roost,
+  SYSTEM_CHAT,
+} from 'roost-client'
 import { hueFor, useDisplayName } from '../components/avatar'
 import { IconButton } from '../components/icon'
 import { ErrorMessage, Panel, useAsyncAction } from '../components/panel'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { displayName } from '../display_names'
 import { previewText } from '../excerpt'
-import { useChats, useMessage, useRoost } from '../hooks'
+import { useChats, useMessage, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { chatPath, navigateBack, replaceRoute } from '../routes'
 import { ChatPicker } from './new_chat'
@@ -17,12 +24,21 @@ export function ForwardPanel({ chat, sortKey }: { chat: string; sortKey: number 
   const roost = useRoost()
   const action = useAsyncAction()
   const [selected, setSelected] = useState<string[]>([])
+  const allChats = useChats()
+  const restrictedGroups =
+    allChats?.filter((chat) => chat.onlyAdminsPost && !chat.hasLeft).map(({ id }) => id) ?? []
+  const adminGroups = useQuery(
+    restrictedGroups.join(),
+    (roost) => filterAdminGroups(roost, restrictedGroups),
+    () => false,
+  )
   const chats =
-    useChats()?.filter(
-      ({ id, hasLeft, isMessageRequest, profile, lastSortKey }) =>
+    allChats?.filter(
+      ({ id, hasLeft, isMessageRequest, onlyAdminsPost, profile, lastSortKey }) =>
         id !== SYSTEM_CHAT &&
         !hasLeft &&
         !isMessageRequest &&
+        (!onlyAdminsPost || adminGroups?.includes(id)) &&
         !profile?.isBlocked &&
         lastSortKey !== undefined,
     ) ?? []
@@ -72,6 +88,17 @@ export function ForwardPanel({ chat, sortKey }: { chat: string; sortKey: number 
       <ChatPicker chats={chats} selected={selected} onChange={setSelected} />
     </Panel>
   )
+}
+
+/** Returns the groups in which this user is an admin or the owner. */
+async function filterAdminGroups(roost: Roost, groups: string[]): Promise<string[]> {
+  const adminGroups: string[] = []
+  for (const group of groups) {
+    const { members } = await roost.accounts.getGroup({ group })
+    const role = members.find(({ user }) => user === roost.account?.user)?.role
+    if (role !== GroupRole.MEMBER) adminGroups.push(group)
+  }
+  return adminGroups
 }
 
 async function forward(roost: Roost, message: MessageView, to: string): Promise<void> {
