@@ -12,7 +12,7 @@ import { buildElement } from './build_element.mjs'
 /** Size budget for the first visit: the page, the service worker and all precached files. */
 const FIRST_LOAD_BYTES_MAX = 200_000
 
-const [, , out = 'node_modules/.chat'] = process.argv
+const [, , outdir = 'node_modules/.chat'] = process.argv
 const binDirectory = join(import.meta.dirname, 'node_modules/.bin')
 const env = { ...process.env, PATH: `${binDirectory}:${process.env.PATH}` }
 const run = (command, args, cwd = '.') =>
@@ -21,10 +21,10 @@ const run = (command, args, cwd = '.') =>
 run('buf', ['generate'], 'client')
 for (const project of ['client/src/core', 'client', 'chat']) run('tsc', ['-p', project])
 
-rmSync(out, { recursive: true, force: true })
-mkdirSync(out, { recursive: true })
+rmSync(outdir, { recursive: true, force: true })
+mkdirSync(outdir, { recursive: true })
 const define = { 'process.env.NODE_ENV': '"production"', IS_ELEMENT: 'false' }
-const module = {
+const moduleOptions = {
   bundle: true,
   minify: true,
   format: 'esm',
@@ -35,72 +35,73 @@ const module = {
 }
 await build({
   entryPoints: { main: 'chat/src/main.tsx' },
-  outdir: out,
-  ...module,
+  outdir,
+  ...moduleOptions,
   splitting: true,
 })
 await build({
   entryPoints: { main: 'chat/src/style/main.css' },
-  outdir: out,
+  outdir,
   bundle: true,
   minify: true,
   logLevel: 'warning',
 })
 for (const file of ['index.html', 'dusk.svg', 'icon.svg', 'manifest.webmanifest'])
-  cpSync(`chat/${file}`, join(out, file))
-const precached = readdirSync(out)
+  cpSync(`chat/${file}`, join(outdir, file))
+const precached = readdirSync(outdir)
 const digest = (bytes) => createHash('sha256').update(bytes).digest('base64')
 const files = Object.fromEntries(
   precached.map((file) => [
     file.replace('index.html', ''),
-    `sha256-${digest(readFileSync(join(out, file)))}`,
+    `sha256-${digest(readFileSync(join(outdir, file)))}`,
   ]),
 )
 await build({
   entryPoints: { worker: 'chat/src/cache_worker.ts' },
-  outdir: out,
+  outdir,
   bundle: true,
   minify: true,
   define: { BUILD: JSON.stringify({ id: digest(JSON.stringify(files)), files }) },
   logLevel: 'warning',
 })
-await build({ entryPoints: { client: 'client/src/index.ts' }, outdir: out, ...module })
+await build({ entryPoints: { client: 'client/src/index.ts' }, outdir, ...moduleOptions })
 await build({
   entryPoints: { push: 'chat/src/push_worker.ts' },
-  outdir: out,
-  ...module,
+  outdir,
+  ...moduleOptions,
   format: 'iife',
 })
 rmSync('client/dist', { recursive: true, force: true })
 run('tsc', ['-p', 'tsconfig.dist.json'], 'client')
-// Inline two dependencies of which only a few functions are used.
-const inlined = ['client/dist/app_ids.js', 'client/dist/core/image_headers.js']
+// Bundle these two modules with their dependencies, because they use only a few functions from
+// them.
+const modulesToBundle = ['client/dist/app_ids.js', 'client/dist/core/image_headers.js']
 await build({
-  entryPoints: inlined,
+  entryPoints: modulesToBundle,
   outdir: 'client/dist',
   allowOverwrite: true,
   bundle: true,
   format: 'esm',
   logLevel: 'warning',
 })
-await buildElement(join(out, 'roost-chat.js'))
-cpSync(join(out, 'roost-chat.js'), 'client/dist/roost-chat.js')
+await buildElement(join(outdir, 'roost-chat.js'))
+cpSync(join(outdir, 'roost-chat.js'), 'client/dist/roost-chat.js')
 cpSync('chat/src/element/roost-chat.d.ts', 'client/dist/roost-chat.d.ts')
-const packed = execFileSync(
+const packOutput = execFileSync(
   'npm',
-  ['pack', '--json', '--ignore-scripts', '--pack-destination', resolve(out)],
+  ['pack', '--json', '--ignore-scripts', '--pack-destination', resolve(outdir)],
   { cwd: 'client', env },
 )
-// Also publish under a fixed name. Lockfiles should use the versioned name, because that file never
-// changes: an upgrade either keeps it or removes it.
-cpSync(join(out, JSON.parse(packed)[0].filename), join(out, 'roost-client.tgz'))
+// Also publish under a fixed name. Lockfiles should use the versioned name, because the content
+// under that name never changes: a cluster upgrade either keeps the file or removes it.
+cpSync(join(outdir, JSON.parse(packOutput)[0].filename), join(outdir, 'roost-client.tgz'))
 
-let bytes = 0
-for (const file of readdirSync(out).filter((file) => !file.endsWith('.tgz'))) {
-  const compressed = gzipSync(readFileSync(join(out, file)), { level: 9 })
-  writeFileSync(join(out, `${file}.gz`), compressed)
-  if (precached.includes(file) || file === 'worker.js') bytes += compressed.length
+let firstLoadBytes = 0
+for (const file of readdirSync(outdir).filter((file) => !file.endsWith('.tgz'))) {
+  const compressed = gzipSync(readFileSync(join(outdir, file)), { level: 9 })
+  writeFileSync(join(outdir, `${file}.gz`), compressed)
+  if (precached.includes(file) || file === 'worker.js') firstLoadBytes += compressed.length
 }
-console.log(`${out}: ${Math.round(bytes / 1000)} KB compressed on first load`)
-if (bytes > FIRST_LOAD_BYTES_MAX)
+console.log(`${outdir}: ${Math.round(firstLoadBytes / 1000)} KB compressed on first load`)
+if (firstLoadBytes > FIRST_LOAD_BYTES_MAX)
   throw new Error(`the first load must not exceed ${FIRST_LOAD_BYTES_MAX / 1000} KB`)

@@ -4,8 +4,8 @@ import { readFileSync } from 'node:fs'
 import { build } from 'esbuild'
 
 /**
- * Rewrites page and viewport rules to apply to the element's box, and `rem` to pixels, because the
- * host page controls the root font size.
+ * Rewrites page and viewport rules to apply to the element's box, and converts `rem` to pixels
+ * because the host page controls the root font size.
  */
 function scopeToElement(styles) {
   return styles
@@ -15,9 +15,9 @@ function scopeToElement(styles) {
 }
 
 export async function buildElement(outfile) {
-  const common = { bundle: true, minify: true, logLevel: 'warning' }
+  const commonOptions = { bundle: true, minify: true, logLevel: 'warning' }
   const { outputFiles } = await build({
-    ...common,
+    ...commonOptions,
     entryPoints: ['chat/src/element/element.css'],
     write: false,
   })
@@ -31,7 +31,7 @@ export async function buildElement(outfile) {
     ICONS: JSON.stringify(`<svg width="0" height="0" aria-hidden="true">${symbols}</svg>`),
   }
   await build({
-    ...common,
+    ...commonOptions,
     entryPoints: ['chat/src/element/index.tsx'],
     outfile,
     format: 'iife',

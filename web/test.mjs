@@ -1,4 +1,4 @@
-// Checks formatting and lints, then bundles and runs the SDK's tests: `npm test`.
+// Runs the format check and the linter, then bundles and runs the SDK's tests: `npm test`.
 import { spawnSync } from 'node:child_process'
 import { readdirSync, rmSync } from 'node:fs'
 import { build } from 'esbuild'

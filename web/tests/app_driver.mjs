@@ -3,7 +3,7 @@
 // Drives the web app in browser tests. Elements are located by their visible text, as a user would
 // find them.
 //
-// The caller of a script writes "PHONE PIN" to stdin for each SMS.
+// The process that runs a test script writes "PHONE PIN" to stdin for each SMS.
 
 import assert from 'node:assert/strict'
 import { createRequire } from 'node:module'
@@ -43,8 +43,8 @@ const browser = await puppeteer.launch({
 const stdinLines = createInterface({ input: process.stdin })[Symbol.asyncIterator]()
 
 /**
- * Returns the rest of the next stdin line that starts with `prefix`. The test's caller writes these
- * lines.
+ * Returns the rest of the next stdin line that starts with `prefix`. The parent process writes
+ * these lines.
  */
 export async function readResponse(prefix) {
   for (;;) {
@@ -55,13 +55,13 @@ export async function readResponse(prefix) {
 }
 
 const users = []
-const uncaught = []
+const uncaughtErrors = []
 
 /** Runs a test and exits. On failure, takes a screenshot of each user's page. */
 export async function runTest(test) {
   try {
     await test()
-    assert.deepEqual(uncaught, [])
+    assert.deepEqual(uncaughtErrors, [])
   } catch (error) {
     console.error(error)
     process.exitCode = 1
@@ -77,9 +77,9 @@ export async function runTest(test) {
  * and their phone numbers.
  */
 export async function signUpAnnAndBob() {
-  const [, , url, annsPhone, bobsPhone] = process.argv
-  const ann = await TestUser.launch('Ann', annsPhone, url)
-  const bob = await TestUser.launch('Bob', bobsPhone, url, PHONE)
+  const [, , url, annPhone, bobPhone] = process.argv
+  const ann = await TestUser.launch('Ann', annPhone, url)
+  const bob = await TestUser.launch('Bob', bobPhone, url, PHONE)
   await ann.signUp()
   await bob.signUp()
   await bob.setName('Bob')
@@ -91,7 +91,7 @@ export class TestUser {
   constructor(name, phone, page) {
     Object.assign(this, { name, phone, page })
     page.setDefaultTimeout(TIMEOUT_MS)
-    page.on('pageerror', (error) => uncaught.push(`${name}: ${error.stack ?? error}`))
+    page.on('pageerror', (error) => uncaughtErrors.push(`${name}: ${error.stack ?? error}`))
     page.on(
       'console',
       (message) => message.type() === 'error' && console.error(`${name}: ${message.text()}`),
@@ -133,7 +133,7 @@ export class TestUser {
   }
 
   /**
-   * Waits until `check` returns true in the page. Polls on a timer, because hidden tabs get no
+   * Waits until `check` returns true in the page. Polls on a timer, because hidden tabs do not run
    * animation frames.
    */
   async until(check, ...values) {
@@ -163,8 +163,8 @@ export class TestUser {
   async linkCode() {
     for (const label of ['Settings and account', 'Devices', 'Link a device'])
       await this.press(label)
-    const shown = await this.page.waitForSelector('.card .code:not(:empty)')
-    const code = await shown.evaluate((element) => element.textContent)
+    const codeElement = await this.page.waitForSelector('.card .code:not(:empty)')
+    const code = await codeElement.evaluate((element) => element.textContent)
     for (const title of ['Devices', 'Settings and account']) {
       await this.press('Back')
       await this.page.waitForSelector(`.panel-body[aria-label="${title}"]`)
@@ -200,7 +200,7 @@ export class TestUser {
     await this.press('Accept')
   }
 
-  /** Sends a text and waits until it appears in the chat. */
+  /** Sends a text message and waits until it appears in the chat. */
   async sendText(text) {
     await this.page.locator('textarea').click()
     await this.page.keyboard.sendCharacter(text)
@@ -243,11 +243,11 @@ export class TestUser {
    * content of each stored image.
    */
   async storedImages(count) {
-    const areShown = (count) => {
-      const shown = [...document.querySelectorAll('.image-frame img:not(.blurred)')]
-      return shown.length === count && shown.every((image) => image.naturalWidth > 0)
+    const areImagesShown = (count) => {
+      const images = [...document.querySelectorAll('.image-frame img:not(.blurred)')]
+      return images.length === count && images.every((image) => image.naturalWidth > 0)
     }
-    await this.until(areShown, count)
+    await this.until(areImagesShown, count)
     return this.page.evaluate(async () => {
       const database = await new Promise(
         (resolve) => (indexedDB.open('roost').onsuccess = ({ target }) => resolve(target.result)),
@@ -270,16 +270,19 @@ export class TestUser {
 
   /** Waits until the last message with this text has the status "Sent", "Delivered" or "Read". */
   async waitForStatus(text, status) {
-    const has = (text, status) => {
+    const hasStatus = (text, status) => {
       const bubbles = [...document.querySelectorAll('.outgoing .bubble')].filter((bubble) =>
         bubble.innerText.includes(text),
       )
       return bubbles.at(-1)?.querySelector('.tick')?.getAttribute('aria-label') === status
     }
-    await this.until(has, text, status)
+    await this.until(hasStatus, text, status)
   }
 
-  /** Waits for the last text, then asserts that the open chat has exactly these texts, in order. */
+  /**
+   * Waits for the last of `texts`, then asserts that the open chat has exactly these messages, in
+   * order.
+   */
   async expectTranscript(texts) {
     await this.until(
       (text) =>
@@ -289,8 +292,8 @@ export class TestUser {
       texts.at(-1),
     )
     assert.deepEqual(
-      await this.page.$$eval('.bubble > p', (all) =>
-        all.map((element) => element.firstChild.textContent),
+      await this.page.$$eval('.bubble > p', (elements) =>
+        elements.map((element) => element.firstChild.textContent),
       ),
       texts,
     )
@@ -319,11 +322,13 @@ export class TestUser {
         (options) => window.axe.run({ ...options, resultTypes: ['violations'] }),
         options,
       )
-      const serious = violations.filter(
+      const seriousViolations = violations.filter(
         ({ impact }) => impact === 'serious' || impact === 'critical',
       )
       assert.deepEqual(
-        serious.flatMap(({ id, nodes }) => nodes.map(({ html }) => `${scheme}, ${id}: ${html}`)),
+        seriousViolations.flatMap(({ id, nodes }) =>
+          nodes.map(({ html }) => `${scheme}, ${id}: ${html}`),
+        ),
         [],
       )
     }

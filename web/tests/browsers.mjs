@@ -62,11 +62,11 @@ async function launchWebKit(width, height) {
     { stdio: ['ignore', 'pipe', 'ignore'] },
   )
   process.on('exit', () => display.kill())
-  const [number] = await once(display.stdout, 'data')
+  const [displayNumber] = await once(display.stdout, 'data')
   const port = await freePort()
   const env = {
     ...process.env,
-    DISPLAY: `:${Number(number)}`,
+    DISPLAY: `:${Number(displayNumber)}`,
     WEBKIT_DISABLE_COMPOSITING_MODE: '1',
     NO_AT_BRIDGE: '1',
     LANGUAGE: 'en_US',
@@ -102,7 +102,7 @@ async function launchWebKit(width, height) {
     run: (fn, ...args) =>
       command('/execute/sync', { script: `return (${fn})(...arguments)`, args }),
     async screenshot() {
-      // Start an animation to force repaints, because the driver responds only after the next one.
+      // Start an animation because the driver responds only after the next repaint.
       await command('/execute/sync', {
         script: 'document.body.animate({ opacity: [0.999, 1] }, 2_000)',
         args: [],

@@ -1,9 +1,9 @@
 // Runs the SDK as a device in the chaos tests. chaos-tests/src/workload/sdk starts it, kills it and
 // records the contents of its store.
 //
-// Each line on stdin is `{ text, from }`. The script sends `text`, if present, and prints one line
-// with the stored messages from the sort key `from` onward, and whether the user was notified that
-// the server may have lost messages.
+// Each line on stdin is `{ text, from }`. The script sends `text`, if present, and prints one JSON
+// line. The line contains the stored messages from sort key `from` onward, and reports whether the
+// user was notified that the server may have lost messages.
 
 import { existsSync } from 'node:fs'
 import { createInterface } from 'node:readline'
@@ -27,9 +27,9 @@ const roost = await open(path, nodes)
 for await (const line of createInterface(process.stdin)) {
   const { text, from } = JSON.parse(line)
   if (text) await roost.send(chat, text)
-  const stored = await roost.getMessagesFrom(chat, from, Infinity)
+  const storedMessages = await roost.getMessagesFrom(chat, from, Infinity)
   // These JSON keys must match the structs in chaos-tests/src/workload/sdk/subprocess.rs.
-  const messages = stored.map(({ sortKey, id, content, messageRef, status }) => ({
+  const messages = storedMessages.map(({ sortKey, id, content, messageRef, status }) => ({
     order: sortKey,
     id,
     text: getText(content),

@@ -9,7 +9,7 @@ const [, , url] = process.argv
 /** All messages that Ann and Bob have sent, in order. */
 const transcript = []
 
-/** Sends a text and waits until the other user has read it. */
+/** Sends a text message and waits until the other user has read it. */
 async function sendAndAwaitRead(user, text) {
   await user.sendText(text)
   await user.waitForStatus(text, 'Read')
@@ -17,9 +17,9 @@ async function sendAndAwaitRead(user, text) {
 }
 
 async function backButton(bob) {
-  const showsChats = () => bob.page.waitForSelector('.chat-list', { visible: true })
+  const waitForChatList = () => bob.page.waitForSelector('.chat-list', { visible: true })
   await bob.page.goBack()
-  await showsChats()
+  await waitForChatList()
   await bob.checkAccessibility()
   await bob.page.goForward()
   // The app's back arrow and the browser's back button stay consistent.
@@ -27,7 +27,7 @@ async function backButton(bob) {
   await bob.press('Back')
   await bob.page.waitForSelector('textarea', { visible: true })
   await bob.page.goBack()
-  await showsChats()
+  await waitForChatList()
   await bob.page.goForward()
 }
 
@@ -38,13 +38,13 @@ async function twoTabs(first, bob) {
   await first.expectTranscript(transcript)
 
   // The browser freezes the first tab, which is the leader, while Ann uses the second.
-  const browser = await first.page.createCDPSession()
-  await browser.send('Page.setWebLifecycleState', { state: 'frozen' })
-  await sendAndAwaitRead(second, 'while a tab is stopped')
-  await sendAndAwaitRead(bob, 'to the tab that runs')
-  await browser.send('Page.setWebLifecycleState', { state: 'active' })
+  const session = await first.page.createCDPSession()
+  await session.send('Page.setWebLifecycleState', { state: 'frozen' })
+  await sendAndAwaitRead(second, 'while a tab is frozen')
+  await sendAndAwaitRead(bob, 'to the active tab')
+  await session.send('Page.setWebLifecycleState', { state: 'active' })
   await first.page.bringToFront()
-  await sendAndAwaitRead(first, 'from the tab that woke up')
+  await sendAndAwaitRead(first, 'from the resumed tab')
   for (const user of [first, second, bob]) await user.expectTranscript(transcript)
   await second.page.close()
 }
@@ -61,7 +61,7 @@ async function secondDevice(ann, bob) {
   await ann.waitForText('was added')
 
   // Both devices count the message as unread until one of them displays it.
-  const from = transcript.length
+  const firstIndex = transcript.length
   await bob.sendText('to both devices')
   transcript.push('to both devices')
   const isUnread = (expected) =>
@@ -73,7 +73,7 @@ async function secondDevice(ann, bob) {
   await bob.waitForStatus('to both devices', 'Read')
   await ann.until(isUnread, false)
   await sendAndAwaitRead(laptop, 'from the laptop')
-  await laptop.expectTranscript(transcript.slice(from))
+  await laptop.expectTranscript(transcript.slice(firstIndex))
   return laptop
 }
 
@@ -90,22 +90,22 @@ async function signOut(laptop, ann) {
   await laptop.page.setOfflineMode(false)
   await ann.waitForText('the last one')
 
-  const other = await laptop.openTab()
-  await other.press('Sign out')
-  await other.waitForText('the only copy')
-  await other.press('Delete chats and sign out')
-  for (const tab of [other, laptop]) await tab.waitForText('Do you use Roost on another device?')
-  await other.until(isErased)
+  const otherTab = await laptop.openTab()
+  await otherTab.press('Sign out')
+  await otherTab.waitForText('the only copy')
+  await otherTab.press('Delete chats and sign out')
+  for (const tab of [otherTab, laptop]) await tab.waitForText('Do you use Roost on another device?')
+  await otherTab.until(isErased)
   await ann.waitForText('was removed')
 }
 
 /** Whether this browser stores nothing but the node URLs. */
 async function isErased() {
-  const result = (request) =>
+  const resultOf = (request) =>
     new Promise((resolve) => (request.onsuccess = () => resolve(request.result)))
-  const database = await result(indexedDB.open('roost'))
+  const database = await resultOf(indexedDB.open('roost'))
   for (const table of database.objectStoreNames) {
-    const keys = await result(database.transaction(table).objectStore(table).getAllKeys())
+    const keys = await resultOf(database.transaction(table).objectStore(table).getAllKeys())
     if (keys.some((key) => key !== 'nodes')) return false
   }
   return true

@@ -2,8 +2,8 @@
 
 // Core web app tests in one browser engine. Usage: engines.mjs URL PHONE PHONE ENGINE
 //
-// Ann uses the app in that engine. Bob is a script on the SDK, which can send things that the app
-// would not. The caller writes "PHONE PIN" to stdin for each SMS.
+// Ann uses the app in that engine. Bob is a script that uses the SDK directly, so it can send
+// content that the app would not. The parent process writes "PHONE PIN" to stdin for each SMS.
 
 import assert from 'node:assert/strict'
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
@@ -52,12 +52,12 @@ function press(name) {
     const candidates = [
       ...(document.querySelector('dialog[open]') ?? document).querySelectorAll('button:enabled, a'),
     ]
-    const found = candidates.find(
+    const target = candidates.find(
       (element) =>
         element.getAttribute('aria-label') === name || element.innerText.split('\n')[0] === name,
     )
-    found?.click()
-    return found !== undefined
+    target?.click()
+    return target !== undefined
   }
   return inPage(click, name)
 }
@@ -80,7 +80,7 @@ async function sendText(text) {
 }
 
 function attach(name, type, bytes) {
-  const selectFromMenu = (name, type, base64) => {
+  const selectFile = (name, type, base64) => {
     const [input, files] = [document.querySelector('input[multiple]'), new DataTransfer()]
     files.items.add(
       new File([Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0))], name, { type }),
@@ -88,7 +88,7 @@ function attach(name, type, bytes) {
     input.files = files.files
     input.dispatchEvent(new Event('change', { bubbles: true }))
   }
-  return ann.run(selectFromMenu, name, type, bytes.toString('base64'))
+  return ann.run(selectFile, name, type, bytes.toString('base64'))
 }
 
 async function takeScreenshot(name) {
@@ -172,11 +172,11 @@ async function textsAndImages() {
     ['A screenshot', 1080],
   )
 
-  const animated = png(40, 30, true)
-  await attach('moves.png', 'image/png', animated)
+  const animatedPng = png(40, 30, true)
+  await attach('animated.png', 'image/png', animatedPng)
   await waitForText('may reveal the location')
-  await sendText('It moves')
-  assert.equal((await waitForBobMessage('It moves')).content.file.sizeBytes, animated.length)
+  await sendText('An animation')
+  assert.equal((await waitForBobMessage('An animation')).content.file.sizeBytes, animatedPng.length)
 
   await bob.send(ANN, {
     type: 'file',
@@ -197,12 +197,12 @@ async function textsAndImages() {
 }
 
 async function hostileContent() {
-  const bomb = png(16_000, 16_000)
+  const decompressionBomb = png(16_000, 16_000)
   await bob.send(ANN, {
     type: 'file',
     name: 'cat.png',
-    content: new Blob([bomb], { type: 'image/png' }),
-    thumbnail: bomb,
+    content: new Blob([decompressionBomb], { type: 'image/png' }),
+    thumbnail: decompressionBomb,
     width: 9,
     height: 9,
   })
@@ -227,13 +227,13 @@ async function hostileContent() {
   await waitForText('Read more')
   assert.ok(
     (await ann.run(() => document.body.textContent.length)) < 8_000,
-    'a long text is truncated everywhere',
+    'a long message must be truncated everywhere',
   )
   await ann.run(() => {
-    const create = URL.createObjectURL
+    const createObjectUrl = URL.createObjectURL
     URL.createObjectURL = (blob) => {
       document.body.dataset.types += ` ${blob.type}`
-      return create(blob)
+      return createObjectUrl(blob)
     }
   })
   await bob.accounts.subscribe({ user: ANN, action: 1 })
@@ -242,7 +242,7 @@ async function hostileContent() {
     async () => (await bob.getChat(ANN)).profile?.isPendingIn,
   )
   await bob.accounts.subscribe({ user: ANN, action: 2 })
-  await until('presence', async () => {
+  await until('Ann to appear online', async () => {
     bob.requestPresence(ANN)
     await sleep(200)
     return bob.isOnline(ANN)
@@ -270,24 +270,27 @@ async function layout() {
     inPage((selector) => document.querySelector(selector)?.offsetHeight, selector)
   await navigate(`#chat/${BOB}`)
   await fill('textarea', 'one\ntwo\nthree')
-  assert.ok((await height('textarea')) > 80, 'the field grows with its text')
-  // One of these fills its last line, which pushes the timestamp onto a new line.
+  assert.ok((await height('textarea')) > 80, 'the composer must grow with its text')
+  // One of these messages fills its last line, which pushes the timestamp onto a new line.
   for (let length = 10; length <= 34; length += 3) await sendText('W'.repeat(length))
-  const clipped = () => {
+  const countClippedTimestamps = () => {
     const bottom = (element) => element.getBoundingClientRect().bottom
     return [...document.querySelectorAll('.bubble > p > .meta')].filter(
       (time) => bottom(time) > bottom(time.parentElement) + 4,
     ).length
   }
-  assert.equal(await ann.run(clipped), 0, 'clipped timestamps')
+  assert.equal(await ann.run(countClippedTimestamps), 0, 'timestamps must not be clipped')
   await ann.run(() =>
     [...document.querySelectorAll('.outgoing [aria-label="More"]')].at(-1).click(),
   )
-  assert.ok((await height('dialog.context-menu')) < 400, 'the menu is as tall as its content')
+  assert.ok(
+    (await height('dialog.context-menu')) < 400,
+    'the menu must be only as tall as its content',
+  )
   await takeScreenshot('menu')
   await press('Delete')
-  assert.ok((await height('dialog.modal')) < 400, 'the dialog is as tall as its content')
-  await takeScreenshot('question')
+  assert.ok((await height('dialog.modal')) < 400, 'the dialog must be only as tall as its content')
+  await takeScreenshot('delete-dialog')
   await press('Cancel')
 }
 
@@ -328,14 +331,14 @@ async function viewer() {
 async function deletion() {
   await navigate(`#chat/${BOB}`)
   await bob.send(ANN, 'Door code 4711')
-  const code = await until('acceptance', async () =>
+  const doorCodeMessage = await until('the server to accept the message', async () =>
     [await waitForBobMessage('Door code 4711')].find(({ messageRef }) => messageRef),
   )
-  await bob.send(ANN, { type: 'text', text: 'As I said', replyTo: code })
+  await bob.send(ANN, { type: 'text', text: 'As I said', replyTo: doorCodeMessage })
   await waitForText('As I said')
   await fill('input[type=search]', 'door')
   await waitForSelector('.chat-list mark')
-  await bob.send(ANN, { type: 'deletion', target: code })
+  await bob.send(ANN, { type: 'deletion', target: doorCodeMessage })
   await inPage(() => !document.body.textContent.includes('4711'))
   await fill('input[type=search]', '')
 }
@@ -346,20 +349,25 @@ async function scrollFromUnread() {
   for (let number = 0; number < 150; number++) await bob.send(ANN, `Note ${number}`)
   await waitForText('Note 149')
   await navigate(`#chat/${BOB}`)
-  const middle = () => {
+  const middleNoteText = () => {
     const notes = [...document.querySelectorAll('.bubble > p')].filter((element) =>
       element.textContent.startsWith('Note'),
     )
     return notes.find((element) => element.getBoundingClientRect().bottom > innerHeight / 2)
       ?.firstChild.textContent
   }
-  await until('the first unread message', async () => /^Note \d$/.test(await ann.run(middle)))
+  await until('the first unread message', async () =>
+    /^Note \d$/.test(await ann.run(middleNoteText)),
+  )
   for (let [last, steps] = [0, 0]; last < 135; steps++) {
     await ann.run(() => document.querySelector('.scroller').scrollBy(0, 300))
     await sleep(100)
-    const now = Number((await ann.run(middle)).split(' ')[1])
-    assert.ok(now - last < 20 && steps < 100, `scrolling goes from message ${last} to ${now}`)
-    last = now
+    const current = Number((await ann.run(middleNoteText)).split(' ')[1])
+    assert.ok(
+      current - last < 20 && steps < 100,
+      `scrolling jumped or stalled: from note ${last} to ${current}`,
+    )
+    last = current
   }
 }
 
@@ -380,7 +388,7 @@ async function newMessagesWhileScrolledUp() {
   )
   await takeScreenshot('unread-below')
 
-  // The tab gets focus before it becomes visible.
+  // Simulate a tab that gets focus before it becomes visible.
   await ann.run(
     () => void Object.defineProperty(document, 'hidden', { value: true, configurable: true }),
   )
@@ -437,7 +445,7 @@ async function renameBlockAndArchive() {
   )
   await navigate(`#info/${BOB}`)
   await press('Block')
-  await until('no presence', () => !bob.isOnline(ANN))
+  await until('Ann to appear offline', () => !bob.isOnline(ANN))
   await navigate(`#chat/${BOB}`)
   await waitForText('You blocked Bob')
   await takeScreenshot('blocked')
@@ -471,18 +479,21 @@ async function signInAgain() {
   await laptop.linkDevice(ANN.replace('+49', '0'), code, 'laptop', 'DE')
   const { devices } = await laptop.accounts.listDevices({})
   await laptop.accounts.removeDevice({ name: devices.find(({ isCaller }) => !isCaller).name })
-  const { code: next } = await laptop.accounts.createLinkCode({})
+  const { code: secondCode } = await laptop.accounts.createLinkCode({})
   laptop.close()
   await navigate(`#chat/${BOB}`)
   await waitForText('Sign in to send messages')
   await takeScreenshot('signed-out')
   await bob.send(ANN, 'While you were away')
-  await until('acceptance', async () => (await waitForBobMessage('While you were away')).messageRef)
+  await until(
+    'the server to accept the message',
+    async () => (await waitForBobMessage('While you were away')).messageRef,
+  )
   await press('Sign in again')
   await waitForText('to keep the chats in this browser')
   await takeScreenshot('sign-in')
   await press('With a code from another device')
-  await fill('.code input', next)
+  await fill('.code input', secondCode)
   await press('Continue')
   await waitForSelector('.chat-list')
   await navigate(`#chat/${BOB}`)

@@ -11,21 +11,22 @@ import { tmpdir } from 'node:os'
 import path from 'node:path'
 import { runTest, signUpAnnAndBob } from './app_driver.mjs'
 
-const [, , url, , , served] = process.argv
-const page = readFileSync(path.join(import.meta.dirname, '../../docs/WEB.md'), 'utf8')
+const [, , url, , , staticDirectory] = process.argv
+const markdown = readFileSync(path.join(import.meta.dirname, '../../docs/WEB.md'), 'utf8')
 
 /** Returns the code block that follows the file's name. */
 function exampleSource(file) {
-  const [, code] = new RegExp(`\`${file}\`[^\`]*\n\`\`\`\\w+\n(.*?)\`\`\``, 's').exec(page) ?? []
-  assert.ok(code, `docs/WEB.md has no ${file}`)
+  const [, code] =
+    new RegExp(`\`${file}\`[^\`]*\n\`\`\`\\w+\n(.*?)\`\`\``, 's').exec(markdown) ?? []
+  assert.ok(code, `docs/WEB.md does not contain the example ${file}`)
   return code
 }
 
-const home = mkdtempSync(path.join(tmpdir(), 'roost-bot-'))
+const botDirectory = mkdtempSync(path.join(tmpdir(), 'roost-bot-'))
 let bot
 process.on('exit', () => {
   bot?.kill('SIGKILL')
-  rmSync(home, { recursive: true, maxRetries: 3 })
+  rmSync(botDirectory, { recursive: true, maxRetries: 3 })
 })
 
 const linkCodeFor = async (user) => (await user.linkCode()).replaceAll(' ', '')
@@ -33,17 +34,24 @@ const linkCodeFor = async (user) => (await user.linkCode()).replaceAll(' ', '')
 await runTest(async () => {
   const [ann, bob] = await signUpAnnAndBob()
 
-  writeFileSync(path.join(home, 'bot.mjs'), exampleSource('bot.mjs'))
-  const [archive] = /roost-client-\d\S+\.tgz/.exec(page)
-  const install = ['install', '--no-audit', '--no-fund', '--prefix', home, `${url}/${archive}`]
-  assert.equal(spawnSync('npm', install, { stdio: ['ignore', 'ignore', 'inherit'] }).status, 0)
+  writeFileSync(path.join(botDirectory, 'bot.mjs'), exampleSource('bot.mjs'))
+  const [archive] = /roost-client-\d\S+\.tgz/.exec(markdown)
+  const installArgs = [
+    'install',
+    '--no-audit',
+    '--no-fund',
+    '--prefix',
+    botDirectory,
+    `${url}/${archive}`,
+  ]
+  assert.equal(spawnSync('npm', installArgs, { stdio: ['ignore', 'ignore', 'inherit'] }).status, 0)
   bot = spawn('node', ['bot.mjs', url, ann.phone, await linkCodeFor(ann)], {
-    cwd: home,
+    cwd: botDirectory,
     stdio: ['ignore', 'inherit', 'inherit'],
   })
 
   for (const file of ['page.html', 'page.js'])
-    writeFileSync(path.join(served, file), exampleSource(file))
+    writeFileSync(path.join(staticDirectory, file), exampleSource(file))
   const code = await linkCodeFor(bob)
   const tab = await bob.page.browserContext().newPage()
   tab.on('dialog', (dialog) => {
@@ -58,6 +66,8 @@ await runTest(async () => {
   await tab.locator('[name="text"]').fill('Good morning')
   await tab.locator('#composer button').click()
   await tab.waitForFunction(() => document.body.innerText.includes('You said: Good morning'))
-  const lines = await tab.$$eval('li', (all) => all.map((element) => element.textContent.trim()))
+  const lines = await tab.$$eval('li', (items) =>
+    items.map((element) => element.textContent.trim()),
+  )
   assert.equal(lines.length, 2, lines.join('; '))
 })

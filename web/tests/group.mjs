@@ -70,7 +70,7 @@ await runTest(async () => {
   await ann.press('Invite via link Any previous link will stop working')
   const link = await ann.page
     .locator('.card .footnote')
-    .map((shown) => shown.textContent)
+    .map((element) => element.textContent)
     .wait()
   await ann.checkAccessibility()
   await bob.page.goto(link)

@@ -1,4 +1,5 @@
-// A message arrives while the app is closed. Usage: notices.mjs URL PHONE PHONE
+// Tests push notifications for a message that arrives while the app is closed.
+// Usage: notices.mjs URL PHONE PHONE
 //
 // The push message is injected through DevTools instead of the browser vendor's push service.
 
@@ -28,12 +29,12 @@ await runTest(async () => {
   await ann.press('Notifications Off')
   await ann.waitForText('On')
 
-  // A site's proxy forwards only requests under the app's base path.
-  const requested = await ann.page.evaluate(() =>
+  // All requests must stay under the app's base path, because a site's proxy forwards only those.
+  const requestedUrls = await ann.page.evaluate(() =>
     performance.getEntriesByType('resource').map(({ name }) => name),
   )
   assert.deepEqual(
-    requested.filter((name) => !new URL(name).pathname.startsWith(pathname)),
+    requestedUrls.filter((name) => !new URL(name).pathname.startsWith(pathname)),
     [],
   )
   await ann.page.evaluate(() => navigator.serviceWorker.ready.then(() => {}))
@@ -41,9 +42,10 @@ await runTest(async () => {
   // Observe the notifications from another page of the same browser.
   const observer = await context.newPage()
   const session = await observer.createCDPSession()
-  const workers = new Map()
+  const registrationIds = new Map()
   session.on('ServiceWorker.workerRegistrationUpdated', ({ registrations }) => {
-    for (const { scopeURL, registrationId } of registrations) workers.set(scopeURL, registrationId)
+    for (const { scopeURL, registrationId } of registrations)
+      registrationIds.set(scopeURL, registrationId)
   })
   await session.send('ServiceWorker.enable')
   await observer.goto(`${url}/icon.svg`)
@@ -51,8 +53,8 @@ await runTest(async () => {
 
   await bob.sendText('Then later')
   await bob.waitForStatus('Then later', 'Sent')
-  const registrationId = workers.get(`${url}/push/`)
-  assert.ok(registrationId, [...workers.keys()].join())
+  const registrationId = registrationIds.get(`${url}/push/`)
+  assert.ok(registrationId, [...registrationIds.keys()].join())
   await session.send('ServiceWorker.deliverPushMessage', { origin, registrationId, data: '' })
   await bob.waitForStatus('Then later', 'Delivered')
   const isNotified = async () => {

@@ -1,9 +1,10 @@
-// Sent texts and images are never lost. Usage: promise.mjs URL PHONE PHONE PHOTO
+// Tests that no sent message or image is lost. Usage: promise.mjs URL PHONE PHONE PHOTO
 //
 // PHOTO has an EXIF rotation and GPS metadata.
 //
-// After "kill the node" on stdout, the caller writes "killed" once the node at URL is down. After
-// "start the node", it writes "started" once the node is back.
+// When the script prints "kill the node", the parent process kills the node at URL and writes
+// "killed" to stdin. When the script prints "start the node", the parent writes "started" once the
+// node is back.
 
 import assert from 'node:assert/strict'
 import { readResponse, runTest, signUpAnnAndBob } from './app_driver.mjs'
@@ -19,7 +20,7 @@ await runTest(async () => {
   await bob.accept('one')
   await ann.waitForStatus('one', 'Read')
 
-  // Kill the node that both are connected to. Ann sends a message and immediately reloads.
+  // Kill the node that both users are connected to. Ann sends a message and immediately reloads.
   console.log('kill the node')
   await readResponse('killed')
   await ann.sendText('two')
@@ -49,9 +50,9 @@ await runTest(async () => {
   await ann.page.setOfflineMode(false)
   await ann.waitForStatus('five', 'Read')
 
-  const all = ['one', 'two', 'three', 'a cup', 'four', 'five']
-  await ann.expectTranscript(all)
-  await bob.expectTranscript(all)
+  const transcript = ['one', 'two', 'three', 'a cup', 'four', 'five']
+  await ann.expectTranscript(transcript)
+  await bob.expectTranscript(transcript)
   console.log('start the node')
   await readResponse('started')
 })

@@ -1,5 +1,5 @@
-// Two SDK devices across a restore from a backup. Usage: restore.mjs DIRECTORY USER CODE USER CODE
-// URL...
+// Tests two SDK devices across a restore from a backup.
+// Usage: restore.mjs DIRECTORY USER CODE USER CODE URL...
 //
 // The stores are created in DIRECTORY, each CODE links a device to its USER, and the URLs are the
 // nodes' web endpoints. Each line on stdin names a step: `before` the backup, `after` the backup,
@@ -47,8 +47,8 @@ class Device {
   }
 
   async until(description, isDone) {
-    for (const endMs = Date.now() + TIMEOUT_MS; !(await isDone()); await sleep(20)) {
-      if (Date.now() > endMs)
+    for (const deadlineMs = Date.now() + TIMEOUT_MS; !(await isDone()); await sleep(20)) {
+      if (Date.now() > deadlineMs)
         assert.fail(
           `${this.user} timed out waiting for ${description}: ${JSON.stringify([this.roost.connection, await this.messages()])}`,
         )
@@ -72,22 +72,28 @@ const STEPS = {
     await bob.send('early reply')
     await ann.waitForText('early reply')
     bob.roost.close()
-    await ann.send('waits in the backup')
+    await ann.send('queued before the backup')
     ann.roost.close()
   },
 
   async after(ann, bob) {
-    await ann.send('delivered', 'seen and regretted', file('announced.txt'))
+    await ann.send('delivered', 'deleted after delivery', file('announced.txt'))
     await bob.waitForText('announced.txt')
     await bob.send({ type: 'text', text: 'late reply', replyTo: await bob.find('delivered') })
     await ann.waitForText('late reply')
     bob.roost.close()
-    await ann.send('waits', 'misspelt', 'regretted', file('waiting.txt'), 'waits behind the file')
     await ann.send(
-      { type: 'edit', text: 'edited', target: await ann.find('misspelt') },
+      'queued',
+      'misspelled',
+      'deleted before delivery',
+      file('queued.txt'),
+      'queued after the file',
+    )
+    await ann.send(
+      { type: 'edit', text: 'edited', target: await ann.find('misspelled') },
       { type: 'reaction', emoji: '👍', target: await ann.find('late reply') },
     )
-    for (const text of ['regretted', 'seen and regretted'])
+    for (const text of ['deleted before delivery', 'deleted after delivery'])
       await ann.send({ type: 'deletion', target: await ann.find(text) })
     ann.roost.close()
   },
@@ -97,15 +103,21 @@ const STEPS = {
     // finished.
     await Promise.all([ann.send('last'), bob.send('last reply')])
     await Promise.all([bob.waitForText('last'), ann.waitForText('last reply')])
-    const early = ['early', 'waits in the backup', 'delivered', 'deleted', 'announced.txt']
-    const written = {
+    const earlyTexts = [
+      'early',
+      'queued before the backup',
+      'delivered',
+      'deleted',
+      'announced.txt',
+    ]
+    const expectedTexts = {
       [annId]: [
-        ...early,
-        'waits',
+        ...earlyTexts,
+        'queued',
         'edited',
         'deleted',
-        'waiting.txt',
-        'waits behind the file',
+        'queued.txt',
+        'queued after the file',
         'last',
       ],
       [bobId]: ['early reply', 'late reply', 'last reply'],
@@ -118,7 +130,7 @@ const STEPS = {
           .map(({ content }) => getText(content) || content.type)
       assert.deepEqual(
         { [annId]: textsBy(annId), [bobId]: textsBy(bobId) },
-        written,
+        expectedTexts,
         `the chat of ${device.user}: ${JSON.stringify(messages)}`,
       )
       const { reply, reactions } = await device.find('late reply')
@@ -131,7 +143,7 @@ const STEPS = {
         ),
       )
     }
-    for (const name of ['announced.txt', 'waiting.txt']) {
+    for (const name of ['announced.txt', 'queued.txt']) {
       const message = await bob.find(name)
       await bob.roost.download(message)
       await bob.until(`the content of ${name}`, () => bob.roost.getFile(message))

@@ -57,7 +57,7 @@ async function sendText(user, text) {
 }
 
 /** Returns the number of devices listed in the settings. */
-async function devices(user) {
+async function countDevices(user) {
   for (const label of ['Settings and account', 'Devices']) await user.press(label)
   await waitForText(user, 'This browser')
   return (await user.page.$$('roost-chat >>> .panel .row')).length
@@ -71,14 +71,14 @@ await runTest(async () => {
   const ann = await TestUser.launch('Ann', '', SITE)
   await logIn(ann, 'ann')
   await waitForText(ann, 'The garden club')
-  const outside = () =>
+  const hostPageState = () =>
     ann.page.evaluate(() => [
       location.href,
       document.title,
       history.length,
       document.styleSheets.length,
     ])
-  const before = await outside()
+  const initialState = await hostPageState()
   await ann.page.locator('button[value="user:bob"]').click()
   await sendText(ann, 'Are the roses out?')
   await waitForSelector(ann, '.bubble [aria-label="Sent"]')
@@ -94,20 +94,21 @@ await runTest(async () => {
   await click(ann, 'a[href="#chat/group.app.garden"]')
   await waitForText(ann, 'Cleo')
   assert.doesNotMatch(await visibleText(ann), /user\.|group\./)
-  assert.deepEqual(await outside(), before)
+  assert.deepEqual(await hostPageState(), initialState)
 
   await ann.page.reload()
   await waitForText(ann, 'Since Monday')
-  assert.equal(await devices(ann), 1)
+  assert.equal(await countDevices(ann), 1)
 
-  // Cleo uses Ann's browser. The chat list, including the group, is rendered from the whole store.
+  // Cleo uses Ann's browser. The chat list is rendered from the whole store at once, so any of
+  // Ann's chats would be visible by the time the group is.
   await submit(ann, 'Log out')
   await logIn(ann, 'cleo')
   await waitForText(ann, 'The garden club')
   assert.doesNotMatch(await visibleText(ann), /Monday|roses/)
 
-  // Signing out removes the device. A token with a bad signature adds none, and an unreachable node
-  // is reported.
+  // Signing out removes the device. A token with a bad signature does not add a device, and the
+  // element reports when the node is unreachable.
   const chat = await ann.page.$('roost-chat')
   await chat.evaluate((chat) => chat.signOut())
   await waitForText(ann, 'This browser is signed out')

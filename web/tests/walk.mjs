@@ -8,7 +8,7 @@ import { PHONE, runTest, TestUser } from './app_driver.mjs'
 const [, , url, photo] = process.argv
 
 const SCREENS = {
-  desk: { width: 1100, height: 720, deviceScaleFactor: 1.5 },
+  desktop: { width: 1100, height: 720, deviceScaleFactor: 1.5 },
   phone: { ...PHONE, height: 680, deviceScaleFactor: 2 },
 }
 
@@ -21,7 +21,7 @@ async function takeScreenshot(user, file) {
   await user.screenshot(file)
 }
 
-async function join(name, number, screen) {
+async function createUser(name, number, screen) {
   const user = await TestUser.launch(name, `+49151000000${number}`, url, screen)
   if (screen === SCREENS.phone) await takeScreenshot(user, 'chat-start')
   await user.signUp()
@@ -30,11 +30,11 @@ async function join(name, number, screen) {
 }
 
 await runTest(async () => {
-  const noor = await join('Noor Kaya', 12, SCREENS.desk)
-  const jonas = await join('Jonas Adeyemi', 22, SCREENS.phone)
-  const sana = await join('Sana Mirza', 23)
-  const shirin = await join('شيرين حداد', 25)
-  const theodora = await join('Dr. Theodora Papadopoulou-Vandenberghe', 13)
+  const noor = await createUser('Noor Kaya', 12, SCREENS.desktop)
+  const jonas = await createUser('Jonas Adeyemi', 22, SCREENS.phone)
+  const sana = await createUser('Sana Mirza', 23)
+  const shirin = await createUser('شيرين حداد', 25)
+  const theodora = await createUser('Dr. Theodora Papadopoulou-Vandenberghe', 13)
   for (const [user, text] of [
     [theodora, 'Does Thursday at ten work?'],
     [shirin, 'شكراً، وصلت الصور كلها'],
@@ -79,11 +79,11 @@ await runTest(async () => {
   await jonas.waitForText('You are a hero')
   await noor.selectFromMenu('Dinner at seven', 'Message info')
   await noor.waitForText('Not delivered yet')
-  await noor.page.setViewport({ ...SCREENS.desk, width: 1280, height: 600 })
+  await noor.page.setViewport({ ...SCREENS.desktop, width: 1280, height: 600 })
   await noor.setColorScheme('dark')
   await takeScreenshot(noor, 'chat-group')
   await noor.setColorScheme('light')
-  await noor.page.setViewport(SCREENS.desk)
+  await noor.page.setViewport(SCREENS.desktop)
   await noor.press('Back')
   await jonas.selectFromMenu('Bread, and two')
   await takeScreenshot(jonas, 'chat-menu')

@@ -5,23 +5,24 @@
 
 import { useSyncExternalStore } from 'react'
 
-let waiting: ServiceWorker | undefined
+let waitingWorker: ServiceWorker | undefined
 const listeners = new Set<() => void>()
 
 export async function registerServiceWorker(): Promise<void> {
   const workers = navigator.serviceWorker
   if (!workers) return
-  // Reload when the next worker activates, even if another tab triggered the update, because
+  // Reload when the new worker activates, even if another tab triggered the update, because
   // activation deletes this build's cached files.
   workers.addEventListener('controllerchange', () => location.reload())
   const registration = await workers.register('worker.js')
   const checkWaiting = (): void => {
-    waiting = (registration.active && registration.waiting) ?? undefined
+    waitingWorker = (registration.active && registration.waiting) ?? undefined
     for (const listener of listeners) listener()
   }
-  const watch = (): void => registration.installing?.addEventListener('statechange', checkWaiting)
-  registration.addEventListener('updatefound', watch)
-  watch()
+  const watchInstallation = (): void =>
+    registration.installing?.addEventListener('statechange', checkWaiting)
+  registration.addEventListener('updatefound', watchInstallation)
+  watchInstallation()
   checkWaiting()
   // Check for updates whenever the app becomes visible, because an installed app can stay open for
   // weeks.
@@ -30,9 +31,9 @@ export async function registerServiceWorker(): Promise<void> {
   })
 }
 
-/** Returns a function that switches to the next build, if one is waiting. */
+/** Returns a function that switches to the new build, if one is waiting. */
 export function useUpdate(): (() => void) | undefined {
-  const worker = useSyncExternalStore(subscribe, () => waiting)
+  const worker = useSyncExternalStore(subscribe, () => waitingWorker)
   return worker && (() => worker.postMessage('skip-waiting'))
 }
 

@@ -3,7 +3,7 @@
  * down.
  *
  * Each build has its own cache, and a page gets all its files from one build: a new worker waits
- * until the old one's pages are closed or the user accepts the update.
+ * until all pages that use the old worker are closed or the user accepts the update.
  */
 
 import { baseUrl, storageName } from './base_url'
@@ -46,10 +46,12 @@ worker.addEventListener('install', (event) => {
 worker.addEventListener('message', () => void worker.skipWaiting())
 
 worker.addEventListener('activate', (event) => {
-  const outdated = caches
+  const outdatedNames = caches
     .keys()
     .then((names) => names.filter((other) => other.startsWith(prefix) && other !== cacheName))
-  event.waitUntil(outdated.then((names) => Promise.all(names.map((other) => caches.delete(other)))))
+  event.waitUntil(
+    outdatedNames.then((names) => Promise.all(names.map((other) => caches.delete(other)))),
+  )
 })
 
 worker.addEventListener('fetch', (event) => {

@@ -74,17 +74,17 @@ export const fullUserLabel = (id: string): string =>
 
 /** Shortens a long generated id, such as a UUID, to leave space for the name. */
 function userLabel(id: string): string {
-  const full = fullUserLabel(id)
-  return isAppUser(id) && full.length > 20 && !full.includes('@') ? `#…${full.slice(-8)}` : full
+  const label = fullUserLabel(id)
+  return isAppUser(id) && label.length > 20 && !label.includes('@') ? `#…${label.slice(-8)}` : label
 }
 
-/** A country code has one, two or three digits (ITU-T E.164). */
+/** Splits a phone number into groups. A country code has one, two or three digits (ITU-T E.164). */
 const PHONE_NUMBER =
   /^(\+(?:[17]|2[07]|3[0-469]|4[013-9]|5[1-8]|6[0-6]|8[1246]|9[0-58]|\d{3}))(\d{3})(\d+)$/
 
 /**
- * Formats a phone number in groups. Returns an empty string for application users, whose ids are
- * not meant for display.
+ * Formats a phone number in groups of digits. Returns an empty string for application users, whose
+ * ids are not meant for display.
  */
 export const formatPhoneNumber = (number: string): string =>
   isAppUser(number) ? '' : number.replace(PHONE_NUMBER, '$1 $2 $3')

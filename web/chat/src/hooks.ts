@@ -39,14 +39,14 @@ export function useConnection(): ConnectionState {
  */
 export function useQuery<Value>(
   key: string,
-  fetchValue: (roost: Roost, abort: AbortSignal) => Promise<Value>,
+  fetchValue: (roost: Roost, signal: AbortSignal) => Promise<Value>,
   isAffectedBy: (event: RoostEvent) => boolean = (event) => event.type === 'changed',
 ): Value | undefined {
   const roost = useRoost()
   const [result, setResult] = useState<{ key: string; value: Value }>()
   // biome-ignore lint/correctness/useExhaustiveDependencies: `key` stands in for both callbacks
   useEffect(() => {
-    const abort = new AbortController()
+    const controller = new AbortController()
     let isFetching = false
     let isStale = false
     let hasFailed = false
@@ -54,12 +54,12 @@ export function useQuery<Value>(
       isStale = true
       if (isFetching) return
       isFetching = true
-      while (isStale && !abort.signal.aborted) {
+      while (isStale && !controller.signal.aborted) {
         isStale = false
         hasFailed = false
         try {
-          const value = await fetchValue(roost, abort.signal)
-          if (!abort.signal.aborted) setResult({ key, value })
+          const value = await fetchValue(roost, controller.signal)
+          if (!controller.signal.aborted) setResult({ key, value })
         } catch (error) {
           hasFailed = true
           if (!(error instanceof ServerError)) console.error(error)
@@ -73,7 +73,7 @@ export function useQuery<Value>(
       if (isBackOnline || isAffectedBy(event)) void load()
     })
     return () => {
-      abort.abort()
+      controller.abort()
       unsubscribe()
     }
   }, [roost, key])
@@ -95,7 +95,10 @@ export function useMessage(chat: string, sortKey: number): MessageView | undefin
   return message?.sortKey === sortKey ? message : undefined
 }
 
-/** Fetches a group's members. Empty for a direct chat and for a group that this user has left. */
+/**
+ * Fetches a group's members. The list is empty for a direct chat and for a group that this user has
+ * left.
+ */
 export function useMembers(chat: string): { user: string; role: GroupRole }[] | undefined {
   const fetchValue = async (roost: Roost) =>
     isGroup(chat) && !(await roost.getChat(chat)).hasLeft
@@ -114,43 +117,46 @@ export function useMessages(
   before: number,
 ): MessageView[] | undefined {
   const key = `${chat} ${limit} ${before}`
-  const [last, setLast] = useState<{ chat: string; messages: MessageView[] }>()
+  const [previous, setPrevious] = useState<{ chat: string; messages: MessageView[] }>()
   const messages = useQuery(
     key,
     (roost) => roost.getMessages(chat, limit, before),
     affectsChat(chat),
   )
   useEffect(() => {
-    if (messages) setLast({ chat, messages })
+    if (messages) setPrevious({ chat, messages })
   }, [chat, messages])
-  return messages ?? (last?.chat === chat ? last.messages : undefined)
+  return messages ?? (previous?.chat === chat ? previous.messages : undefined)
 }
 
 /**
  * Adds the account's groups to a device that has just signed in. If that fails, each group appears
- * with its next message. A group that is new to this device becomes a message request.
+ * when its next message arrives. A group that is new to this device becomes a message request.
  */
 export async function syncGroups(roost: Roost): Promise<void> {
   // Read the store first, so that a group joined in the meantime is not marked as left.
-  const known = new Set(
+  const localGroups = new Set(
     (await roost.getChats())
       .filter(({ id, hasLeft }) => isGroup(id) && !hasLeft)
       .map(({ id }) => id),
   )
-  const joined = new Set((await roost.accounts.listGroups({})).groups.map(({ group }) => group))
-  for (const id of known) if (!joined.has(id)) await roost.updateChat(id, { hasLeft: true })
-  for (const group of joined) {
-    // The element logs in on every page load and must not query each group every time.
-    if (IS_ELEMENT && known.has(group)) continue
+  const joinedGroups = new Set(
+    (await roost.accounts.listGroups({})).groups.map(({ group }) => group),
+  )
+  for (const id of localGroups)
+    if (!joinedGroups.has(id)) await roost.updateChat(id, { hasLeft: true })
+  for (const group of joinedGroups) {
+    // The element logs in on every page load and should not refetch every group each time.
+    if (IS_ELEMENT && localGroups.has(group)) continue
     const { onlyAdminsPost } = await roost.accounts.getGroup({ group })
     const { lastSortKey, isMessageRequest } = await roost.getChat(group)
     roost.refreshProfile(group)
-    const isUnknown =
+    const isNewRequest =
       needsConsent(group) && lastSortKey === undefined && isMessageRequest === undefined
     await roost.updateChat(group, {
       hasLeft: false,
       onlyAdminsPost,
-      ...(isUnknown && { isMessageRequest: true }),
+      ...(isNewRequest && { isMessageRequest: true }),
     })
   }
 }

@@ -18,11 +18,13 @@ export interface NotificationData {
   text: string
 }
 
-/** The worker's scope contains no pages, so it plays no part in loading the app. */
+/**
+ * The push worker's scope. It contains no pages, so the worker is not involved in loading the app.
+ */
 const SCOPE = 'push/'
 /**
- * `localStorage` key for the device and endpoint last registered with the server, so that only
- * changes are sent.
+ * `localStorage` key for the device and endpoint last registered with the server, so that the
+ * server is contacted only when they change.
  */
 const pushTargetKey = (): string => storageName('roost-push')
 
@@ -99,7 +101,7 @@ export async function disableNotifications(roost: Roost): Promise<void> {
   await roost.accounts.setPushTarget({})
 }
 
-/** Closes all notifications and unregisters the worker with its push subscription. */
+/** Closes all notifications and unregisters the worker, which also ends its push subscription. */
 export async function resetNotifications(): Promise<void> {
   localStorage.removeItem(pushTargetKey())
   await closeNotifications()
@@ -133,7 +135,7 @@ async function subscribe(roost: Roost): Promise<void> {
 
 /** Shows notifications for new messages while this tab is hidden. */
 export function notifyWhileHidden(roost: Roost): void {
-  const lastNotified = new Map<string, number>()
+  const lastNotifiedSortKeys = new Map<string, number>()
   navigator.serviceWorker?.addEventListener(
     'message',
     ({ data }: MessageEvent<{ navigateTo?: string }>) => {
@@ -150,8 +152,8 @@ export function notifyWhileHidden(roost: Roost): void {
     if (!registration || !document.hidden) return
     for (const id of event.chats) {
       const chat = await roost.getChat(id)
-      if (chat.unread === 0 || lastNotified.get(id) === chat.lastSortKey) continue
-      lastNotified.set(id, chat.lastSortKey ?? 0)
+      if (chat.unread === 0 || lastNotifiedSortKeys.get(id) === chat.lastSortKey) continue
+      lastNotifiedSortKeys.set(id, chat.lastSortKey ?? 0)
       await notify(registration, roost, chat)
     }
   })

@@ -21,8 +21,8 @@ export function usePresence(): void {
     document.addEventListener('visibilitychange', publish)
     let subscriptions = new PresenceSubscriptions(roost)
     const unsubscribe = roost.subscribe((event) => {
-      // Forget which requests were sent, because the cluster may be restored from a backup and lose
-      // them before the next session.
+      // Forget which requests were sent, because they are lost if the cluster is restored from a
+      // backup before the next session.
       if (event.type === 'connection' && event.state.type !== 'online')
         subscriptions = new PresenceSubscriptions(roost)
       if (event.type === 'changed' || event.type === 'connection') void subscriptions.sync()
@@ -63,7 +63,7 @@ class PresenceSubscriptions {
   }
 }
 
-/** Returns "online" or the last-seen time, or an empty string unless `isSubscribed`. */
+/** Returns "online" or the last-seen time, or an empty string if `isSubscribed` is false. */
 export function usePresenceLabel(user: string, isSubscribed: boolean): string {
   const roost = useRoost()
   const isOnline = useSyncExternalStore(

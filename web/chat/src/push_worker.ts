@@ -10,11 +10,9 @@ import { strings } from './i18n'
 import { closeOutdated, type NotificationData, notify } from './notifications'
 import { chatPath } from './routes'
 
-/**
- * Overall sync timeout, and the idle time after which the sync counts as complete. Browsers expect
- * a notification promptly.
- */
+/** Overall sync timeout. Browsers expect a notification soon after a push message. */
 const SYNC_TIMEOUT_MS = 10_000
+/** Idle time after which the sync is considered complete. */
 const SYNC_IDLE_MS = 700
 
 interface PushEvent {
@@ -90,12 +88,12 @@ worker.addEventListener('notificationclick', (event) => {
   notification.close()
   const chat = (notification.data as NotificationData | null)?.chat
   const url = chat ? chatPath(chat) : '#'
-  const show = async (): Promise<void> => {
+  const showChat = async (): Promise<void> => {
     const pages = await worker.clients.matchAll({ type: 'window', includeUncontrolled: true })
     const page = pages.find(({ url }) => url.startsWith(baseUrl()))
     if (!page) return void (await worker.clients.openWindow(`${baseUrl()}${url}`))
     page.postMessage({ navigateTo: url })
     await page.focus()
   }
-  event.waitUntil(show())
+  event.waitUntil(showChat())
 })

@@ -6,8 +6,8 @@ import { isGroup } from 'roost-client'
 export type Route =
   | { type: 'chats'; isArchive: boolean }
   /**
-   * `focusSortKey` identifies a message to scroll to, and `match` the start and end offsets of a
-   * search match in its text.
+   * `focusSortKey` identifies a message to scroll to, and `match` holds the start and end offsets
+   * of a search match in its text.
    */
   | { type: 'chat'; chat: string; focusSortKey?: number; match?: [number, number] }
   | { type: 'info'; chat: string }
@@ -86,8 +86,8 @@ export function replaceRoute(path: string): void {
 }
 
 /**
- * Uses the browser's history if the user came from `path`, so that the app's and the browser's back
- * buttons do not undo each other.
+ * Navigates back to `path`. If the user came from there, this goes back in the browser's history,
+ * so that the app's and the browser's back buttons do not undo each other.
  */
 export function navigateBack(path: string): void {
   if (IS_ELEMENT) {
@@ -117,7 +117,10 @@ function subscribeToElementHash(onChange: () => void): () => void {
   return () => listeners.delete(onChange)
 }
 
-/** A link may be truncated in the middle of an escape sequence. */
+/**
+ * Decodes a URL component, or returns an empty string if it is malformed, for example because the
+ * link was cut off in the middle of an escape sequence.
+ */
 function safeDecode(part: string): string {
   try {
     return decodeURIComponent(part)

@@ -10,9 +10,13 @@ import { basicCredentials } from './file_transfers.js'
 import { Accounts } from './gen/roost/accounts/v1/accounts_pb.js'
 import { Code, ErrorSchema } from './gen/roost/v1/messaging_pb.js'
 
+/** Client for the account API. Every method rejects with {@link ServerError}. */
 export type AccountsClient = Client<typeof Accounts>
 
-/** A request that the server rejected. `code` is `UNAVAILABLE` if no node responded. */
+/**
+ * Thrown when the server rejects a request, or with the code `UNAVAILABLE` if none of the nodes
+ * responds.
+ */
 export class ServerError extends Error {
   override name = 'ServerError'
   constructor(
@@ -40,7 +44,7 @@ const DELAY_MIN_MS = 250
  * a longer one, the error is thrown to the caller.
  */
 const DELAY_MAX_MS = 15_000
-/** Maximum total time that one call waits for suggested delays. */
+/** Maximum total time that one call spends waiting between retries. */
 const TOTAL_DELAY_MAX_MS = 60_000
 
 /** Creates a client that authenticates as the device that `getAccount` returns. */
@@ -49,8 +53,8 @@ export function createAccountsClient(
   getAccount: () => Account | undefined,
 ): AccountsClient {
   const authorize: Interceptor = (next) => (request) => {
-    const current = getAccount()
-    if (current) request.header.set('authorization', `Basic ${basicCredentials(current)}`)
+    const account = getAccount()
+    if (account) request.header.set('authorization', `Basic ${basicCredentials(account)}`)
     return next(request)
   }
   const client = createClient(
@@ -103,13 +107,13 @@ export async function withRetries<T>(call: () => Promise<T>): Promise<T> {
  * docs/PROTOCOL.md.
  */
 function fetchWithFailover(nodes: string[]): typeof fetch {
-  let preferred = 0
+  let preferredIndex = 0
   return async (path, init) => {
     let lastError: unknown
-    for (const node of [...nodes.slice(preferred), ...nodes.slice(0, preferred)]) {
+    for (const node of [...nodes.slice(preferredIndex), ...nodes.slice(0, preferredIndex)]) {
       try {
         const response = await fetchWithTimeout(`${node}${String(path)}`, init)
-        preferred = nodes.indexOf(node)
+        preferredIndex = nodes.indexOf(node)
         return response
       } catch (error) {
         lastError = error
@@ -119,7 +123,10 @@ function fetchWithFailover(nodes: string[]): typeof fetch {
   }
 }
 
-/** The timeout covers the body too, because a node may hang in the middle of a response. */
+/**
+ * Fetches a complete response. The timeout covers the body too, because a node may hang in the
+ * middle of a response.
+ */
 async function fetchWithTimeout(url: string, init?: RequestInit): Promise<Response> {
   const timeout = new AbortController()
   const timer = setTimeout(

@@ -34,10 +34,10 @@ export function toRoostId(address: string): string {
 }
 
 /**
- * Returns the Roost id of a token's subject. The signature is not verified; only the server does
+ * Returns the Roost id of a JWT's subject. The signature is not verified; only the server does
  * that.
  *
- * @throws Error if the token is malformed or has no usable `sub` claim.
+ * @throws Error if the token is malformed or its `sub` claim is not a valid application id.
  */
 export function userIdFromToken(token: string): string {
   const payload = atob((token.split('.')[1] ?? '').replaceAll('-', '+').replaceAll('_', '/'))
@@ -50,7 +50,10 @@ export function userIdFromToken(token: string): string {
   return toRoostId(`user:${String(sub)}`)
 }
 
-/** Converts a Roost user id back to the application's id. For a hashed id, returns the hash. */
+/**
+ * Converts a Roost user id back to the application's id. An id that was too long to encode was
+ * hashed and cannot be recovered, so the hash is returned instead.
+ */
 export function toAppId(user: string): string {
   const escaped = user
     .slice(APP_USER_PREFIX.length)
@@ -66,8 +69,8 @@ export function toAppId(user: string): string {
 }
 
 function escapeByte(byte: number): string {
-  const letter = String.fromCharCode(byte)
-  if (/[a-z0-9.-]/.test(letter)) return letter
-  if (/[A-Z]/.test(letter)) return `_${letter.toLowerCase()}`
+  const char = String.fromCharCode(byte)
+  if (/[a-z0-9.-]/.test(char)) return char
+  if (/[A-Z]/.test(char)) return `_${char.toLowerCase()}`
   return (byte < 0x80 ? '_' : '__') + byte.toString(16).padStart(2, '0')
 }

@@ -8,7 +8,10 @@
 import { type Draft, enqueueMessage } from './core/outbox.js'
 import type { Account, Message, ReadTransaction, Store, WriteTransaction } from './core/store.js'
 
-/** Return value of a message handler: a draft, a text, or nothing for no reply. */
+/**
+ * Return value of a message handler: a draft or string to send as the reply, or nothing to skip
+ * replying.
+ */
 // biome-ignore lint/suspicious/noConfusingVoidType: allows handlers without a return statement
 export type BotReply = Draft | string | undefined | void
 
@@ -23,8 +26,8 @@ const SENDER_CHATS_MAX = 4
 /** Timeout for one handler call. On timeout, the message is skipped without a reply. */
 const HANDLER_TIMEOUT_MS = 5 * 60_000
 /**
- * Id prefix of bot replies, as used by webhooks. Such messages are never replied to, which prevents
- * loops between bots.
+ * Id prefix of bot replies; webhook replies use the same one. Bots never reply to such messages,
+ * which prevents loops between bots.
  */
 const REPLY_ID_PREFIX = 'reply.'
 
@@ -33,19 +36,19 @@ export interface BotOptions {
   /** Runs `fn` in a write transaction, then sends the chat's new messages. */
   write: (
     chat: string,
-    handler: (tx: WriteTransaction, account: Account) => Promise<void>,
+    fn: (tx: WriteTransaction, account: Account) => Promise<void>,
   ) => Promise<void>
   handler: (message: Message) => BotReply | Promise<BotReply>
 }
 
 export class Bot {
   /** Chats that may have unhandled messages, in scheduling order. */
-  readonly #pending = new Set<string>()
-  readonly #active = new Set<string>()
+  readonly #pendingChats = new Set<string>()
+  readonly #activeChats = new Set<string>()
   /** Author of the message being handled, by chat. */
   readonly #senders = new Map<string, string>()
   /** Chats deferred because their sender is at the concurrency limit, by sender. */
-  readonly #deferred = new Map<string, Set<string>>()
+  readonly #deferredChats = new Map<string, Set<string>>()
   readonly #timers = new Set<ReturnType<typeof setTimeout>>()
   #isStopped = false
 
@@ -56,10 +59,10 @@ export class Bot {
    * chat again.
    */
   schedule(chats: string[]): void {
-    for (const chat of chats) this.#pending.add(chat)
-    for (const chat of this.#pending) {
-      if (this.#isStopped || this.#active.size >= CONCURRENT_CHATS_MAX) return
-      if (!this.#active.has(chat)) void this.#run(chat)
+    for (const chat of chats) this.#pendingChats.add(chat)
+    for (const chat of this.#pendingChats) {
+      if (this.#isStopped || this.#activeChats.size >= CONCURRENT_CHATS_MAX) return
+      if (!this.#activeChats.has(chat)) void this.#run(chat)
     }
   }
 
@@ -69,37 +72,39 @@ export class Bot {
   }
 
   async #run(chat: string): Promise<void> {
-    this.#pending.delete(chat)
-    this.#active.add(chat)
+    this.#pendingChats.delete(chat)
+    this.#activeChats.add(chat)
     await this.#handleNext(chat).catch((error) =>
       console.error('Roost: failed to store a reply; retrying when the chat next changes', error),
     )
     const sender = this.#senders.get(chat) ?? ''
-    const deferred = [...(this.#deferred.get(sender) ?? [])]
-    this.#deferred.delete(sender)
+    const deferredChats = [...(this.#deferredChats.get(sender) ?? [])]
+    this.#deferredChats.delete(sender)
     this.#senders.delete(chat)
-    this.#active.delete(chat)
-    this.schedule(deferred)
+    this.#activeChats.delete(chat)
+    this.schedule(deferredChats)
   }
 
   async #handleNext(chat: string): Promise<void> {
-    const next = await this.options.store.read((tx) => nextUnhandled(tx, chat))
-    if (!next) return
+    const message = await this.options.store.read((tx) => nextUnhandled(tx, chat))
+    if (!message) return
     if (
-      [...this.#senders.values()].filter((sender) => sender === next.author).length >=
+      [...this.#senders.values()].filter((sender) => sender === message.author).length >=
       SENDER_CHATS_MAX
     ) {
-      this.#deferred.set(
-        next.author,
-        (this.#deferred.get(next.author) ?? new Set<string>()).add(chat),
+      this.#deferredChats.set(
+        message.author,
+        (this.#deferredChats.get(message.author) ?? new Set<string>()).add(chat),
       )
       return
     }
-    this.#senders.set(chat, next.author)
-    const reply = next.id.startsWith(REPLY_ID_PREFIX) ? undefined : await this.#invokeHandler(next)
+    this.#senders.set(chat, message.author)
+    const reply = message.id.startsWith(REPLY_ID_PREFIX)
+      ? undefined
+      : await this.#invokeHandler(message)
     await this.options.write(chat, async (tx, account) => {
       // Another tab may have replied in the meantime.
-      if (((await tx.get('chats', chat))?.handledUpTo ?? 0) >= next.sortKey) return
+      if (((await tx.get('chats', chat))?.handledUpTo ?? 0) >= message.sortKey) return
       if (reply)
         await enqueueMessage(
           tx,
@@ -110,13 +115,13 @@ export class Bot {
           Date.now(),
         )
       const row = await tx.get('chats', chat)
-      if (row) tx.put('chats', { ...row, handledUpTo: next.sortKey, unread: 0 })
+      if (row) tx.put('chats', { ...row, handledUpTo: message.sortKey, unread: 0 })
     })
   }
 
   /**
-   * If the handler throws or hangs, the message is skipped. Otherwise any sender could block the
-   * bot forever.
+   * Calls the handler. If it throws or hangs, the message is skipped, so that a sender cannot block
+   * the bot forever.
    */
   async #invokeHandler(message: Message): Promise<Draft | undefined> {
     let onTimeout: (error: Error) => void
@@ -140,15 +145,15 @@ export class Bot {
 }
 
 async function nextUnhandled(tx: ReadTransaction, chat: string): Promise<Message | undefined> {
-  for (let after = (await tx.get('chats', chat))?.handledUpTo ?? 0; ; ) {
+  for (let afterSortKey = (await tx.get('chats', chat))?.handledUpTo ?? 0; ; ) {
     const page = await tx.scan('messages', {
-      first: [chat, after + 1],
+      first: [chat, afterSortKey + 1],
       last: [chat, Infinity],
       limit: PAGE_SIZE,
     })
-    const found = page.find(({ isOwn, content }) => !isOwn && 'text' in content)
+    const message = page.find(({ isOwn, content }) => !isOwn && 'text' in content)
     const last = page.at(-1)
-    if (found || !last) return found
-    after = last.sortKey
+    if (message || !last) return message
+    afterSortKey = last.sortKey
   }
 }

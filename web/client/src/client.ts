@@ -3,7 +3,7 @@
  *
  * Outgoing messages are stored locally before they are sent, and incoming messages before they are
  * acknowledged, so both survive the loss of the page, the connection or any node. All reads come
- * from the local store; `subscribe` signals when to read again.
+ * from the local store; use `subscribe` to be notified of changes.
  */
 
 import { type AccountsClient, createAccountsClient, ServerError } from './accounts.js'
@@ -60,7 +60,7 @@ export interface MessageView extends Message {
   reply?: Message['reply'] & { text: string; thumbnail?: Uint8Array; isDeleted?: boolean }
 }
 
-/** A file to send. The MIME type is taken from `content`. */
+/** A file to send. Its MIME type is `content.type`. */
 export interface Attachment extends Omit<FileDraft, 'bytes' | 'mimeType'> {
   content: Blob
 }
@@ -81,7 +81,9 @@ export interface RoostOptions {
 
 /** A pending phone verification, returned by `requestPin` and passed to `signUp`. */
 export interface PinRequest {
+  /** The user id that the phone number maps to. */
   user: string
+  /** Random bytes that tie the PIN to this request. */
   secret: Uint8Array
 }
 
@@ -107,8 +109,8 @@ const WRONG_USER_MESSAGE =
  */
 export class Roost {
   /**
-   * The account API: groups, profiles, devices and contacts. Its methods reject with
-   * {@link ServerError}.
+   * The account API: groups, profiles, devices and contacts. Its methods reject with {@link
+   * ServerError}.
    */
   readonly accounts: AccountsClient
   readonly #options: RoostOptions
@@ -121,7 +123,7 @@ export class Roost {
   #connection: ConnectionState = { type: 'offline' }
   /** Aborted when the device signs in or out. */
   #accountChange = new AbortController()
-  /** Online device numbers, by user. */
+  /** Numbers of the devices that are online, keyed by user id. */
   readonly #onlineDevices = new Map<string, Set<number>>()
   #isPresent = false
 
@@ -212,7 +214,7 @@ export class Roost {
    * Adds this device to an account, using a link code from another device.
    *
    * @param country ISO 3166-1 alpha-2 code, if `phone` is in national format.
-   * @throws {@link ServerError} if the code is rejected.
+   * @throws {@link ServerError} if the code is rejected or no node is reachable.
    * @throws Error if the device is already signed in or the store belongs to another user.
    */
   async linkDevice(
@@ -240,29 +242,30 @@ export class Roost {
    * the chats are kept. Give each user their own store: `open({ name: userIdFromToken(token) })`.
    *
    * @param name The device name. A suffix is appended, because names are unique within an account.
-   * @throws {@link ServerError} if the token is rejected.
+   * @throws {@link ServerError} if the token is rejected or no node is reachable.
    * @throws Error if the token is malformed or the store belongs to another user.
    */
   async logIn(token: string, name: string): Promise<Account> {
     const user = userIdFromToken(token)
-    const existing = await this.#options.store.write((tx) =>
-      deviceOrKey(tx, user, this.isRemoved ? this.#account : undefined),
+    const accountOrKey = await this.#options.store.write((tx) =>
+      getAccountOrPendingKey(tx, user, this.isRemoved ? this.#account : undefined),
     )
-    if (!(existing instanceof Uint8Array)) {
-      this.#setAccount(existing)
-      return existing
+    if (!(accountOrKey instanceof Uint8Array)) {
+      this.#setAccount(accountOrKey)
+      return accountOrKey
     }
-    const deviceName = `${name}-${await deviceNameSuffix(existing)}`
-    const response = await this.accounts.tokenLogin({ token, deviceName, key: existing })
+    const key = accountOrKey
+    const deviceName = `${name}-${await deviceNameSuffix(key)}`
+    const response = await this.accounts.tokenLogin({ token, deviceName, key })
     if (response.user !== user) throw new Error(WRONG_USER_MESSAGE)
-    return this.#completeSignIn({ user, device: response.device, key: existing, deviceName })
+    return this.#completeSignIn({ user, device: response.device, key, deviceName })
   }
 
   /**
    * Removes this device from its account and deletes all local data, including the device key.
    *
-   * @returns False if no node could be reached within 5 s. The account then lists the device until
-   *   another device removes it.
+   * @returns False if the server did not confirm the removal within 5 s. Local data is deleted
+   *   anyway, but the account lists the device until another device removes it.
    */
   async signOut(): Promise<boolean> {
     const isRemoved = !this.#account || this.isRemoved || (await this.#removeDevice())
@@ -273,16 +276,16 @@ export class Roost {
   }
 
   /**
-   * Returns those of `phones` that have an account.
+   * Returns the numbers in `phones` that belong to an account.
    *
    * @param country ISO 3166-1 alpha-2 code for numbers without a country code. Defaults to the
    *   user's own country.
-   * @throws {@link ServerError}
+   * @throws {@link ServerError} if the server rejects the request or no node is reachable.
    */
   async findContacts(phones: string[], country = ''): Promise<FoundContact[]> {
-    const found: FoundContact[] = []
+    const contacts: FoundContact[] = []
     for (let offset = 0; offset < phones.length; offset += PHONES_MAX) {
-      found.push(
+      contacts.push(
         ...(
           await this.accounts.findContacts({
             phones: phones.slice(offset, offset + PHONES_MAX),
@@ -291,30 +294,31 @@ export class Roost {
         ).contacts,
       )
     }
-    return found
+    return contacts
   }
 
   /**
    * Blocks or unblocks a user. A blocked user cannot message this user or see their presence or
    * typing.
    *
-   * @throws {@link ServerError}
+   * @throws {@link ServerError} if the server rejects the request or no node is reachable.
    */
   async setBlocked(user: string, isBlocked: boolean): Promise<void> {
     await this.accounts.setBlocked({ user, blocked: isBlocked })
     await this.#update([user], (tx) => updateProfile(tx, user, { isBlocked }))
     if (!isBlocked) return this.requestPresence(user)
     this.#onlineDevices.delete(user)
-    // The server has already reported this user as offline, but a presence that this session sent
-    // during the call can arrive after that report. Events within a session stay in order.
+    // The server has already reported this user as offline, but an online presence that this
+    // session sent during the call could arrive after that report. Events within a session stay in
+    // order, so sending an offline presence now corrects that.
     this.#sendPresence(false, user)
   }
 
   /**
-   * Grants or revokes a user's request to see this user's presence. The choice syncs to all of this
-   * user's devices.
+   * Grants or revokes another user's permission to see this user's presence. The choice syncs to
+   * all of this user's devices.
    *
-   * @throws {@link ServerError}
+   * @throws {@link ServerError} if the server rejects the request or no node is reachable.
    */
   async setPresenceShared(user: string, isShared: boolean): Promise<void> {
     if (!isShared) this.#sendPresence(false, user)
@@ -324,11 +328,11 @@ export class Roost {
       user,
       action: isShared ? Subscription.SUBSCRIBED : Subscription.UNSUBSCRIBED,
     })
-    const others = groups.filter((group) => group !== PRESENCE_HIDDEN)
+    const otherGroups = groups.filter((group) => group !== PRESENCE_HIDDEN)
     await this.accounts.setContact({
       user,
       name,
-      groups: isShared ? others : [...others, PRESENCE_HIDDEN],
+      groups: isShared ? otherGroups : [...otherGroups, PRESENCE_HIDDEN],
     })
   }
 
@@ -345,11 +349,11 @@ export class Roost {
 
   /** Returns the chat with a user or group, or an empty one if nothing is stored yet. */
   async getChat(id: string): Promise<ChatView> {
-    const entry = await this.#options.store.read(async (tx) =>
+    const chat = await this.#options.store.read(async (tx) =>
       toChatView(tx, await getOrCreateChat(tx, id, 0)),
     )
-    this.#profiles.fetchIfStale(id, entry.profile)
-    return entry
+    this.#profiles.fetchIfStale(id, chat.profile)
+    return chat
   }
 
   /** Refetches the name and avatar of a user or group. They are otherwise cached for an hour. */
@@ -392,16 +396,16 @@ export class Roost {
         .toLocaleLowerCase()
     const terms = fold(query).split(/\s+/)
     const matches = (text: string): boolean => terms.every((word) => text.includes(word))
-    let found: Message[] = []
+    let results: Message[] = []
     for (let first: [string, number] | undefined = ['', 0]; first && !signal?.aborted; ) {
       const range = { first, limit: SEARCH_PAGE_SIZE }
       const page: Message[] = await this.#options.store.read((tx) => tx.scan('messages', range))
-      found.push(...page.filter(({ content }) => matches(fold(getText(content)))))
-      found = found.sort((a, b) => b.timestampMs - a.timestampMs).slice(0, max)
+      results.push(...page.filter(({ content }) => matches(fold(getText(content)))))
+      results = results.sort((a, b) => b.timestampMs - a.timestampMs).slice(0, max)
       const last = page.at(-1)
       first = last && [last.chat, last.sortKey + 1]
     }
-    return this.#options.store.read((tx) => withQuotes(tx, found))
+    return this.#options.store.read((tx) => withQuotes(tx, results))
   }
 
   /**
@@ -411,18 +415,18 @@ export class Roost {
    * @throws {@link SignedOutError} if the device was removed from its account.
    * @throws {@link NotSentYetError} if the draft refers to a message that the server has not
    *   accepted yet.
-   * @throws Error if the device has no account, `chat` is `SYSTEM_CHAT`, or the store fails (see
+   * @throws Error if the device is not signed in, `chat` is `SYSTEM_CHAT`, or the store fails (see
    *   `isStoreFull`).
    */
   async send(chat: string, draft: Draft | Attachment | string): Promise<void> {
-    const normalized =
+    const normalizedDraft =
       typeof draft === 'string'
         ? { type: 'text' as const, text: draft }
         : draft.type === 'file'
           ? await readAttachment(draft)
           : draft
     await this.#updateAndSend(chat, (tx, account) =>
-      enqueueMessage(tx, account, chat, normalized, crypto.randomUUID(), Date.now()),
+      enqueueMessage(tx, account, chat, normalizedDraft, crypto.randomUUID(), Date.now()),
     )
   }
 
@@ -431,7 +435,8 @@ export class Roost {
    * gets exactly one reply, even across crashes.
    *
    * No reply is sent if the handler returns nothing, throws, or takes longer than 5 minutes. Up to
-   * 64 chats are handled concurrently, each in order. Replies from other bots are skipped.
+   * 64 chats are handled concurrently, each in order. Replies from other bots are not passed to the
+   * handler.
    *
    * @returns A function that stops the handler.
    */
@@ -453,11 +458,12 @@ export class Roost {
   }
 
   /**
-   * Resends a rejected, expired or unknown-status message as a new message.
+   * Resends a message whose status is `rejected`, `expired` or `unknown` as a new message. Does
+   * nothing for any other status.
    *
    * @throws {@link SignedOutError} if the device was removed from its account.
    * @throws {@link NotSentYetError} if it replies to a message that the server has not accepted.
-   * @throws Error if the device has no account.
+   * @throws Error if the device is not signed in.
    */
   async resend({ chat, sortKey }: Message): Promise<void> {
     await this.#updateAndSend(chat, (tx, account) =>
@@ -468,12 +474,12 @@ export class Roost {
   /** Returns the file of a message, or `undefined` if it is not on this device. */
   async getFile({ chat, sortKey }: Pick<Message, 'chat' | 'sortKey'>): Promise<Blob | undefined> {
     return this.#options.store.read(async (tx) => {
-      const [stored, message] = [
+      const [file, message] = [
         await tx.get('files', [chat, sortKey]),
         await tx.get('messages', [chat, sortKey]),
       ]
-      return stored && message?.content.type === 'file'
-        ? new Blob([stored.bytes as BlobPart], { type: message.content.file.mimeType })
+      return file && message?.content.type === 'file'
+        ? new Blob([file.bytes as BlobPart], { type: message.content.file.mimeType })
         : undefined
     })
   }
@@ -481,7 +487,7 @@ export class Roost {
   /**
    * Queues the file of a message for download. Images are downloaded automatically.
    *
-   * @throws Error if the device has no account.
+   * @throws Error if the device is not signed in.
    */
   async download({ chat, sortKey, content }: Message): Promise<void> {
     if (content.type === 'file' && content.file.id)
@@ -493,7 +499,7 @@ export class Roost {
   /**
    * Deletes a message on this device only. If it has not been sent yet, it never will be.
    *
-   * @throws Error if the device has no account.
+   * @throws Error if the device is not signed in.
    */
   async deleteLocally({ chat, sortKey }: Pick<Message, 'chat' | 'sortKey'>): Promise<void> {
     await this.#updateAndSend(chat, (tx) => deleteMessage(tx, chat, sortKey))
@@ -502,7 +508,7 @@ export class Roost {
   /**
    * Marks all messages of a chat as read, on all of the user's devices.
    *
-   * @throws Error if the device has no account.
+   * @throws Error if the device is not signed in.
    */
   async markRead(chat: string): Promise<void> {
     // Without this check, a page that calls `markRead` on every change would loop forever.
@@ -542,7 +548,10 @@ export class Roost {
     this.#broadcast({ type: 'send-typing', chat, isTyping })
   }
 
-  /** Whether a user is online, as far as this user is allowed to see. See `requestPresence`. */
+  /**
+   * Whether a user is online. Always false if their presence is not visible to this user. See
+   * `requestPresence`.
+   */
   isOnline(user: string): boolean {
     return (this.#onlineDevices.get(user)?.size ?? 0) > 0
   }
@@ -552,18 +561,18 @@ export class Roost {
     this.#sendPresence(this.#isPresent, user)
   }
 
-  /** Publishes to subscribed contacts whether the user is active in this tab. */
+  /** Sets whether the user is active in this tab, and notifies subscribed contacts. */
   setPresence(isPresent: boolean): void {
     this.#isPresent = isPresent
     this.#sendPresence(isPresent)
   }
 
-  /** Returns the number of messages that have not been sent yet. */
+  /** Returns the number of outgoing messages that are uploading or awaiting a server response. */
   async pendingCount(): Promise<number> {
     return this.#options.store.read(async (tx) => {
-      const [queued, transfers] = [await tx.scan('outbox'), await tx.scan('transfers')]
+      const [outboxRows, transfers] = [await tx.scan('outbox'), await tx.scan('transfers')]
       return (
-        queued.filter(({ statusOf }) => !statusOf).length +
+        outboxRows.filter(({ statusOf }) => !statusOf).length +
         transfers.filter(({ type }) => type === 'upload').length
       )
     })
@@ -594,8 +603,8 @@ export class Roost {
   }
 
   /**
-   * Runs `fn` in a write transaction and notifies all tabs. Returns false without running it if
-   * there is no account, for example because another tab signed out.
+   * Runs `fn` in a write transaction and notifies all tabs. Returns false without running `fn` if
+   * the device is not signed in, for example because another tab signed out.
    */
   async #update(chats: string[], fn: TransactionFn): Promise<boolean> {
     const isStored = await this.#options.store.write(async (tx) => {
@@ -645,24 +654,26 @@ export class Roost {
   async #completeSignIn(account: Account): Promise<Account> {
     const { store, nodes } = this.#options
     await store.write(async (tx) => {
-      const previous = await getMetadata(tx, 'account')
-      if (previous && previous.user !== account.user) throw new Error(WRONG_USER_MESSAGE)
-      if (previous && !isSameDevice(previous, account)) await resetDeviceState(tx, previous)
+      const previousAccount = await getMetadata(tx, 'account')
+      if (previousAccount && previousAccount.user !== account.user)
+        throw new Error(WRONG_USER_MESSAGE)
+      if (previousAccount && !isSameDevice(previousAccount, account))
+        await resetDeviceState(tx, previousAccount)
       setMetadata(tx, 'account', account)
       tx.delete('metadata', 'pendingKey')
     })
     // Import the contact list. If that fails, contacts are initially shown as strangers.
     const client = createAccountsClient(nodes, () => account)
-    const [contacts, blocked] = await Promise.all([
+    const [contacts, blockList] = await Promise.all([
       client.listContacts({}).catch(() => undefined),
       client.listBlocked({}).catch(() => undefined),
     ])
     await store.write(async (tx) => {
       for (const contact of contacts?.contacts ?? []) await storeContact(tx, contact)
-      if (!blocked) return
+      if (!blockList) return
       for (const profile of await tx.scan('profiles'))
         if (profile.isBlocked) tx.put('profiles', { ...profile, isBlocked: false })
-      for (const user of blocked.users) await updateProfile(tx, user, { isBlocked: true })
+      for (const user of blockList.users) await updateProfile(tx, user, { isBlocked: true })
     })
     this.#setAccount(account)
     this.#election.broadcast({ type: 'account' })
@@ -685,9 +696,9 @@ export class Roost {
     const { store, nodes, isBackground, connect = (url) => new WebSocket(url) } = this.#options
     while (!leadership.aborted) {
       const account = this.#account
-      const replaced = new AbortController()
+      const teardown = new AbortController()
       const accountChanged = this.#accountChange.signal
-      const stopSignal = AbortSignal.any([leadership, accountChanged, replaced.signal])
+      const stopSignal = AbortSignal.any([leadership, accountChanged, teardown.signal])
       const stopped = new Promise((resolve) => stopSignal.addEventListener('abort', resolve))
       const reconnector =
         account &&
@@ -702,14 +713,14 @@ export class Roost {
         })
       this.#reconnector = reconnector
       reconnector?.sendPresence(this.#isPresent)
-      // After a non-retryable goodbye this tab keeps the lock, so that other tabs do not hit the
-      // same error.
+      // If the server permanently rejects the device, this tab keeps the lock, so that other tabs
+      // do not hit the same error.
       if (!reconnector || (await reconnector.run())) await stopped
       if (this.#reconnector === reconnector) this.#reconnector = undefined
       if (stopSignal.aborted) continue
       // Either the stored account changed or another tab became the leader. If it was the leader
       // that changed, return so that this tab queues for the lock again.
-      replaced.abort()
+      teardown.abort()
       await this.#readAccount()
       if (!accountChanged.aborted) return
     }
@@ -779,8 +790,9 @@ export class Roost {
   }
 
   /**
-   * If this tab holds the connection, calls `send` with whether the recipient is blocked. The server
-   * checks this only for presence that is broadcast to all contacts.
+   * If this tab holds the connection, calls `send` with a flag that indicates whether this user has
+   * blocked the recipient. The server applies that check only to presence that is broadcast to all
+   * contacts.
    */
   #sendEphemeral(
     to: string | undefined,
@@ -865,25 +877,27 @@ async function readAttachment({ content, ...attachment }: Attachment): Promise<F
 }
 
 /**
- * Returns the user's device in this store unless it is `removed`; otherwise returns the key for a
- * new device.
+ * Returns the stored credentials. If there are none, or they belong to `removedDevice`, returns the
+ * key for a new device instead.
  */
-async function deviceOrKey(
+async function getAccountOrPendingKey(
   tx: WriteTransaction,
   user: string,
-  removed?: Account,
+  removedDevice?: Account,
 ): Promise<Account | Uint8Array<ArrayBuffer>> {
   const account = await getMetadata(tx, 'account')
   if (account && account.user !== user) throw new Error(WRONG_USER_MESSAGE)
-  return account && !isSameDevice(account, removed) ? account : getOrCreatePendingKey(tx, user)
+  return account && !isSameDevice(account, removedDevice)
+    ? account
+    : getOrCreatePendingKey(tx, user)
 }
 
 /** Clears the removed device's state. The next device has its own position in the queue. */
-async function resetDeviceState(tx: WriteTransaction, removed: Account): Promise<void> {
+async function resetDeviceState(tx: WriteTransaction, removedDevice: Account): Promise<void> {
   const cursor = await getMetadata(tx, 'cursor')
   if (cursor) setMetadata(tx, 'previousCursor', cursor)
   for (const name of ['cursor', 'seqsBeforeJumps', 'isRemoved']) tx.delete('metadata', name)
-  await abandonInFlight(tx, removed)
+  await abandonInFlight(tx, removedDevice)
   await addSignInNotice(tx, Date.now())
 }
 
@@ -913,6 +927,6 @@ function isSameDevice(a: Account | undefined, b: Account | undefined): boolean {
   return a?.user === b?.user && a?.device === b?.device && a?.key.join() === b?.key.join()
 }
 
-function randomBytes(bytes: number): Uint8Array<ArrayBuffer> {
-  return crypto.getRandomValues(new Uint8Array(bytes))
+function randomBytes(length: number): Uint8Array<ArrayBuffer> {
+  return crypto.getRandomValues(new Uint8Array(length))
 }

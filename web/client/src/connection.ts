@@ -39,7 +39,7 @@ const HANDSHAKE_TIMEOUT_MS = 10_000
 const PROFILE_TOPIC = 'roost:profile'
 
 export interface ConnectionOptions {
-  /** Writes fail if another tab has become the leader. */
+  /** The local store. Writes fail if another tab has become the leader. */
   store: Pick<Store, 'read' | 'write'>
   login: SessionParams & Account
   /** Delivers a message to this tab and all others. */
@@ -51,17 +51,17 @@ export interface ConnectionOptions {
 
 export class Connection {
   /**
-   * Resolves once the connection is closed and pending writes have finished, with the server's
-   * goodbye, if any.
+   * Resolves with the server's goodbye, if any, once the connection is closed and pending writes
+   * have finished.
    */
   readonly closed: Promise<Goodbye | undefined>
   readonly #options: ConnectionOptions
   readonly #socket: WebSocket
   readonly #session: Session
-  /** Ids of messages handed to the session whose responses are not stored yet. */
-  readonly #submitted = new Set<string>()
+  /** Ids of the messages that were passed to the session and do not have a stored response yet. */
+  readonly #submittedIds = new Set<string>()
   /** Chats with a flush already scheduled. */
-  readonly #scheduled = new Set<string>()
+  readonly #scheduledFlushes = new Set<string>()
   /**
    * Chats whose read mark cannot be sent until the server confirms this device's acknowledgement.
    */
@@ -71,15 +71,15 @@ export class Connection {
   #state: 'opening' | 'open' | 'ended' = 'opening'
   #hasFailed = false
   #writeQueue: Promise<void> = Promise.resolve()
-  #acknowledged?: Cursor
+  #acknowledgedCursor?: Cursor
   #timer: ReturnType<typeof setTimeout>
-  #resolve?: (goodbye: Goodbye | undefined) => void
+  #resolveClosed?: (goodbye: Goodbye | undefined) => void
 
   constructor(socket: WebSocket, options: ConnectionOptions) {
     this.#options = options
     this.#socket = socket
-    this.#session = new Session(options.login, randomBits, Date.now())
-    this.closed = new Promise((resolve) => (this.#resolve = resolve))
+    this.#session = new Session(options.login, randomProducerId, Date.now())
+    this.closed = new Promise((resolve) => (this.#resolveClosed = resolve))
     this.#timer = setTimeout(() => this.close(), HANDSHAKE_TIMEOUT_MS)
     socket.binaryType = 'arraybuffer'
     socket.onopen = () => this.#runEffects([this.#session.hello()])
@@ -92,10 +92,10 @@ export class Connection {
 
   /** Sends a chat's pending messages and read mark. */
   flushChat(chat: string): void {
-    if (this.#state !== 'open' || this.#scheduled.has(chat)) return
-    this.#scheduled.add(chat)
+    if (this.#state !== 'open' || this.#scheduledFlushes.has(chat)) return
+    this.#scheduledFlushes.add(chat)
     this.#enqueue(async () => {
-      this.#scheduled.delete(chat)
+      this.#scheduledFlushes.delete(chat)
       await this.#sendPending(chat)
       await this.#markRead(await this.#options.store.read((tx) => tx.get('chats', chat)))
     })
@@ -115,10 +115,10 @@ export class Connection {
     this.#state = 'ended'
     clearTimeout(this.#timer)
     this.#socket.close()
-    void this.#writeQueue.then(() => this.#resolve?.(goodbye))
+    void this.#writeQueue.then(() => this.#resolveClosed?.(goodbye))
   }
 
-  /** Frames are sent immediately; store writes are queued. */
+  /** Runs effects and resets the timer. Frames are sent immediately; store writes are queued. */
   #runEffects(effects: Effect[]): void {
     for (const effect of effects) if (this.#state !== 'ended') this.#runEffect(effect)
     if (this.#state !== 'open') return
@@ -137,7 +137,7 @@ export class Connection {
       case 'opened':
         this.#handleWelcome(effect.welcome)
         return
-      case 'stamp':
+      case 'store-send-times':
         this.#enqueue(() => this.#storeSendTimes(effect.to, effect.messages))
         return
       case 'response':
@@ -150,7 +150,7 @@ export class Connection {
         this.#enqueue(() => this.#handleReceipts(effect.receipts))
         return
       case 'acknowledged':
-        this.#acknowledged = effect.cursor
+        this.#acknowledgedCursor = effect.cursor
         for (const chat of this.#pendingReadMarks) this.flushChat(chat)
         return
       case 'read':
@@ -168,7 +168,7 @@ export class Connection {
   #handleWelcome(welcome: Welcome): void {
     const { store, onOpened, onTransfersChanged } = this.#options
     this.#state = 'open'
-    this.#acknowledged = welcome.cursor && fromWire(welcome.cursor)
+    this.#acknowledgedCursor = welcome.cursor && fromWire(welcome.cursor)
     this.#enqueue(async () => {
       if (await store.write((tx) => applyWelcome(tx, this.#options.login.user, welcome)))
         onTransfersChanged()
@@ -192,23 +192,23 @@ export class Connection {
   async #sendPending(chat?: string): Promise<void> {
     const { store, login } = this.#options
     const range = chat === undefined ? {} : { first: [chat], last: [chat, Infinity] }
-    const pending = await store.read((tx) => listSendable(tx, login.user, range))
-    const unsubmitted = pending.filter(({ id }) => !this.#submitted.has(id))
-    for (const { id } of unsubmitted) this.#submitted.add(id)
-    this.#runEffects(this.#session.send(unsubmitted.map(toOutgoing), Date.now()))
+    const rows = await store.read((tx) => listSendable(tx, login.user, range))
+    const newRows = rows.filter(({ id }) => !this.#submittedIds.has(id))
+    for (const { id } of newRows) this.#submittedIds.add(id)
+    this.#runEffects(this.#session.send(newRows.map(toOutgoing), Date.now()))
   }
 
   async #storeSendTimes(to: string, messages: OutgoingMessage[]): Promise<void> {
     if (this.#state === 'ended') return
     const remaining = await this.#options.store.write((tx) => storeSendTimes(tx, messages))
-    this.#runEffects(this.#session.stamped(to, remaining, Date.now()))
+    this.#runEffects(this.#session.handleSendTimesStored(to, remaining, Date.now()))
   }
 
   async #handleSendResponse(message: OutgoingMessage, response: SendResponse): Promise<void> {
     await this.#options.store.write((tx) =>
       applySendResponse(tx, message, response, this.#session.serverTimeMs(Date.now())),
     )
-    this.#submitted.delete(message.id)
+    this.#submittedIds.delete(message.id)
     this.#notifyChanged([message.to])
     // Later messages may have been waiting for the new message ref.
     if (message.isResend) this.flushChat(message.to)
@@ -227,12 +227,12 @@ export class Connection {
 
   async #handleReceipts(frame: Receipts): Promise<void> {
     this.#notifyChanged(await this.#options.store.write((tx) => applyReceipts(tx, frame)))
-    const last = frame.receipts.reduce(
+    const lastRevision = frame.receipts.reduce(
       // biome-ignore lint/complexity/useMathMinMax: Math.max throws on bigint
-      (last, { revision }) => (revision > last ? revision : last),
+      (max, { revision }) => (revision > max ? revision : max),
       frame.missedUpTo,
     )
-    this.#runEffects([this.#session.acknowledgeReceipts(last)])
+    this.#runEffects([this.#session.acknowledgeReceipts(lastRevision)])
     if (frame.missedUpTo > 0n) await this.#sendPending()
   }
 
@@ -241,15 +241,15 @@ export class Connection {
     if (!chat?.lastIncoming) return
     const { id, lastIncoming, readUpTo = 0, unread, isMessageRequest } = chat
     this.#pendingReadMarks.delete(id)
-    const lastMark = this.#sentReadMarks.get(id)
+    const lastSentReadMark = this.#sentReadMarks.get(id)
     if (
       unread > 0 ||
       isMessageRequest ||
       lastIncoming.sortKey <= readUpTo ||
-      (lastMark && covers(lastMark, lastIncoming.queuePosition))
+      (lastSentReadMark && covers(lastSentReadMark, lastIncoming.queuePosition))
     )
       return
-    if (!this.#acknowledged || !covers(this.#acknowledged, lastIncoming.queuePosition))
+    if (!this.#acknowledgedCursor || !covers(this.#acknowledgedCursor, lastIncoming.queuePosition))
       return void this.#pendingReadMarks.add(id)
     this.#sentReadMarks.set(id, lastIncoming.queuePosition)
     this.#runEffects([
@@ -283,7 +283,8 @@ export class Connection {
   }
 }
 
-function randomBits(): bigint {
-  const [number] = crypto.getRandomValues(new BigUint64Array(1))
-  return ((number ?? 1n) >> 1n) | 1n
+/** Returns a random nonzero 63-bit integer. */
+function randomProducerId(): bigint {
+  const [bits] = crypto.getRandomValues(new BigUint64Array(1))
+  return ((bits ?? 1n) >> 1n) | 1n
 }

@@ -19,7 +19,7 @@ import type { TabMessage } from './tab_leader.js'
 const CHUNK_BYTES = 512 << 10
 /** Maximum number of concurrent transfers. */
 const CONCURRENT_TRANSFERS_MAX = 4
-/** Timeout for the request for one chunk. */
+/** Timeout for one HTTP request, which transfers at most one chunk. */
 const REQUEST_TIMEOUT_MS = 60_000
 /** Initial and maximum backoff after a failure. */
 const BACKOFF_MS = { first: 250, max: 30_000 }
@@ -46,14 +46,15 @@ class TransferError extends Error {
   }
 }
 
+/** Runs the pending transfers in the store. Only the leader tab has an instance. */
 export class FileTransfers {
   readonly #options: FileTransfersOptions
-  readonly #active = new Set<string>()
+  readonly #activeQueues = new Set<string>()
   /**
    * Consecutive failures and next retry time for each transfer queue. Uploads share one queue per
    * chat; every other transfer has its own.
    */
-  readonly #backoffs = new Map<string, { failures: number; untilMs: number }>()
+  readonly #backoffs = new Map<string, { failures: number; retryAtMs: number }>()
   #nodes: string[]
   #timer?: ReturnType<typeof setTimeout>
 
@@ -67,34 +68,34 @@ export class FileTransfers {
   async schedule(resetBackoff = false): Promise<void> {
     const { store, stopSignal } = this.#options
     if (stopSignal.aborted) return
-    if (resetBackoff) for (const backoff of this.#backoffs.values()) backoff.untilMs = 0
+    if (resetBackoff) for (const backoff of this.#backoffs.values()) backoff.retryAtMs = 0
     const transfers = await store.read((tx) => tx.scan('transfers'))
     if (stopSignal.aborted) return
-    const seen = new Set<string>()
-    let next = Infinity
+    const seenQueues = new Set<string>()
+    let nextRetryAtMs = Infinity
     for (const transfer of transfers) {
-      const lane =
+      const queueKey =
         transfer.type === 'upload' ? transfer.chat : `${transfer.chat} ${transfer.sortKey}`
-      const untilMs = this.#backoffs.get(lane)?.untilMs ?? 0
-      const isFirst = !seen.has(lane) && !this.#active.has(lane)
-      seen.add(lane)
-      if (!isFirst || this.#active.size >= CONCURRENT_TRANSFERS_MAX) continue
-      if (untilMs <= Date.now()) void this.#run(lane, transfer)
-      else next = Math.min(next, untilMs)
+      const retryAtMs = this.#backoffs.get(queueKey)?.retryAtMs ?? 0
+      const isNextInQueue = !seenQueues.has(queueKey) && !this.#activeQueues.has(queueKey)
+      seenQueues.add(queueKey)
+      if (!isNextInQueue || this.#activeQueues.size >= CONCURRENT_TRANSFERS_MAX) continue
+      if (retryAtMs <= Date.now()) void this.#run(queueKey, transfer)
+      else nextRetryAtMs = Math.min(nextRetryAtMs, retryAtMs)
     }
     clearTimeout(this.#timer)
-    if (next < Infinity)
-      this.#timer = setTimeout(() => void this.schedule(), Math.max(0, next - Date.now()))
+    if (nextRetryAtMs < Infinity)
+      this.#timer = setTimeout(() => void this.schedule(), Math.max(0, nextRetryAtMs - Date.now()))
   }
 
-  async #run(lane: string, transfer: Transfer): Promise<void> {
-    this.#active.add(lane)
+  async #run(queueKey: string, transfer: Transfer): Promise<void> {
+    this.#activeQueues.add(queueKey)
     try {
       await this.#execute(transfer)
-      this.#backoffs.delete(lane)
+      this.#backoffs.delete(queueKey)
     } catch (error) {
       if (this.#options.stopSignal.aborted) return
-      const failures = (this.#backoffs.get(lane)?.failures ?? 0) + 1
+      const failures = (this.#backoffs.get(queueKey)?.failures ?? 0) + 1
       // After an authentication failure, do not retry until the backoff is reset, for example when
       // the user returns to the page.
       const isUnauthenticated =
@@ -102,12 +103,12 @@ export class FileTransfers {
       const backoffMs = isUnauthenticated
         ? Infinity
         : Math.min(BACKOFF_MS.first * 2 ** failures, BACKOFF_MS.max)
-      this.#backoffs.set(lane, { failures, untilMs: Date.now() + backoffMs })
+      this.#backoffs.set(queueKey, { failures, retryAtMs: Date.now() + backoffMs })
       // `fetch` throws a TypeError when offline, which is not worth logging.
       if (!(error instanceof TypeError))
         console.warn('Roost: file transfer failed and will be retried:', error)
     } finally {
-      this.#active.delete(lane)
+      this.#activeQueues.delete(queueKey)
       this.#options.broadcast({ type: 'changed', chats: [transfer.chat] })
       void this.schedule()
     }
@@ -117,8 +118,8 @@ export class FileTransfers {
     const { write, onReady } = this.#options
     const { type, chat, sortKey } = transfer
     if (type === 'upload' || type === 'download') {
-      const transferring = type === 'upload' ? this.#upload(transfer) : this.#download(transfer)
-      await transferring.catch((error) => {
+      const completion = type === 'upload' ? this.#upload(transfer) : this.#download(transfer)
+      await completion.catch((error) => {
         if (!isPermanent(error, type)) throw error
         return write((tx) => recordTransferFailed(tx, transfer, error.code))
       })
@@ -136,24 +137,24 @@ export class FileTransfers {
 
   async #upload(transfer: Transfer): Promise<void> {
     const { store, write } = this.#options
-    const stored = await store.read((tx) => tx.get('files', [transfer.chat, transfer.sortKey]))
-    if (!stored) return write((tx) => recordTransferFailed(tx, transfer, Code.INVALID))
+    const file = await store.read((tx) => tx.get('files', [transfer.chat, transfer.sortKey]))
+    if (!file) return write((tx) => recordTransferFailed(tx, transfer, Code.INVALID))
     const message = await store.read((tx) => tx.get('messages', [transfer.chat, transfer.sortKey]))
-    const content = new Blob([stored.bytes as BlobPart], {
+    const content = new Blob([file.bytes as BlobPart], {
       type: message?.content.type === 'file' ? message.content.file.mimeType : '',
     })
-    const digest = await sha256(stored.bytes)
+    const digest = await sha256(file.bytes)
     let { id } = transfer
     let offset = id === undefined ? undefined : await this.#queryOffset({ ...transfer, id })
     if (id === undefined || offset === undefined) {
-      const created = await this.#request('/media', {
+      const response = await this.#request('/media', {
         method: 'POST',
         headers: {
           'upload-length': `${content.size}`,
           'upload-metadata': uploadMetadata(transfer.chat, content.type, digest),
         },
       })
-      const uploadId = created.headers.get('location')?.split('/').at(-1) ?? ''
+      const uploadId = response.headers.get('location')?.split('/').at(-1) ?? ''
       if (!uploadId) throw new TransferError(Code.UNAVAILABLE)
       if (!(await write((tx) => recordUploadStarted(tx, transfer, uploadId)))) return
       id = uploadId
@@ -216,7 +217,7 @@ export class FileTransfers {
     await write((tx) => recordDownloadDone(tx, transfer, content))
   }
 
-  /** Whether the transfer is still pending and this tab has not been told to stop. */
+  /** Whether the transfer is still pending and `stopSignal` has not been aborted. */
   async #isStillNeeded({ chat, sortKey, type }: Transfer): Promise<boolean> {
     const current = await this.#options.store.read((tx) => tx.get('transfers', [chat, sortKey]))
     return current?.type === type && !this.#options.stopSignal.aborted
@@ -270,8 +271,8 @@ function mediaPath({ owner, id = '' }: Pick<Transfer, 'owner' | 'id'>): string {
 }
 
 function uploadMetadata(to: string, type: string, digest: Uint8Array): string {
-  const digits = [...digest].map((byte) => byte.toString(16).padStart(2, '0')).join('')
-  const fields = Object.entries({ to, filetype: type, sha256: digits })
+  const hexDigest = [...digest].map((byte) => byte.toString(16).padStart(2, '0')).join('')
+  const fields = Object.entries({ to, filetype: type, sha256: hexDigest })
   return fields.map(([name, value]) => `${name} ${btoa(value)}`).join(',')
 }
 
@@ -300,8 +301,8 @@ async function parseErrorCode(response: Response, method?: string): Promise<Code
   const code: unknown =
     typeof error?.code === 'string' ? Code[error.code as keyof typeof Code] : undefined
   if (typeof code === 'number') return code
-  // A 404 response to HEAD and a 416 response do not have a body, so use the HTTP status. It is
-  // safe to trust the 404 even if a proxy sent it, because it only restarts the upload.
+  // Responses to HEAD and 416 responses do not have a body, so use the HTTP status. A 404 to HEAD
+  // is safe to trust even if it came from a proxy, because it only restarts the upload.
   const isMissing = (method === 'HEAD' && response.status === 404) || response.status === 416
   return isMissing ? Code.NOT_FOUND : Code.UNAVAILABLE
 }

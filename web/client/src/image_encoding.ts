@@ -8,8 +8,8 @@ import { PIXELS_MAX, readImageHeader } from './core/image_headers.js'
 /** Maximum length of the longer side of an image and of its thumbnail, in pixels. */
 const SIDE_MAX = { content: 2_560, thumbnail: 256 }
 /**
- * Minimum length of the shorter side after scaling, so that text in a tall screenshot stays
- * readable.
+ * Minimum length of the shorter side after scaling, in pixels, so that text in a tall screenshot
+ * stays readable.
  */
 const SHORT_SIDE_MIN = 1_280
 /** Safari's maximum canvas area, and the maximum canvas side in any browser, in pixels. */
@@ -20,8 +20,9 @@ const QUALITY = { content: 0.85, thumbnail: 0.6 }
 
 /** The result of {@link prepareImage}. */
 export interface PreparedImage {
+  /** The image to send. */
   content: Blob
-  /** A small JPEG. */
+  /** A JPEG of at most 256 × 256 pixels. */
   thumbnail: Uint8Array
   /** Dimensions of `content` in pixels. */
   width: number
@@ -120,15 +121,15 @@ function scaledSize(
   { width, height }: ImageBitmap,
   variant: 'content' | 'thumbnail',
 ): { width: number; height: number } {
-  const [short, long] = [Math.min(width, height), Math.max(width, height)]
+  const [shortSide, longSide] = [Math.min(width, height), Math.max(width, height)]
   const targetScale = Math.max(
-    SIDE_MAX[variant] / long,
-    variant === 'content' ? SHORT_SIDE_MIN / short : 0,
+    SIDE_MAX[variant] / longSide,
+    variant === 'content' ? SHORT_SIDE_MIN / shortSide : 0,
   )
   const scale = Math.min(
     1,
     targetScale,
-    CANVAS_MAX.side / long,
+    CANVAS_MAX.side / longSide,
     Math.sqrt(CANVAS_MAX.pixels / (width * height)),
   )
   return {
@@ -145,7 +146,7 @@ async function encode(
   const { width, height } = scaledSize(bitmap, variant)
   const canvas = new OffscreenCanvas(width, height)
   const context = canvas.getContext('2d')
-  if (!context) throw new Error('this browser has no 2D canvas')
+  if (!context) throw new Error('this browser does not support 2D canvas rendering')
   if (type === 'image/jpeg') {
     context.fillStyle = 'white'
     context.fillRect(0, 0, width, height)

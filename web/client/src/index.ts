@@ -66,11 +66,11 @@ export async function open(
 }
 
 /**
- * Returns `seedNode` and the nodes that it lists. Falls back to the cached list if it does not
- * respond.
+ * Returns `seedNode` and the nodes that it lists. Falls back to the cached list if `seedNode` does
+ * not respond.
  */
 async function discoverNodes(store: Store, seedNode: string): Promise<string[]> {
-  const cached = (await store.read((tx) => getMetadata(tx, 'nodes'))) ?? []
+  const cachedNodes = (await store.read((tx) => getMetadata(tx, 'nodes'))) ?? []
   const request = fetch(`${seedNode}/chat.json`, {
     signal: AbortSignal.timeout(DISCOVERY_TIMEOUT_MS),
   })
@@ -78,16 +78,13 @@ async function discoverNodes(store: Store, seedNode: string): Promise<string[]> 
     .catch(() => undefined)
   // A full store must not prevent the page from opening.
   request
-    .then(
-      (discovered) =>
-        discovered && store.write(async (tx) => setMetadata(tx, 'nodes', discovered.nodes)),
-    )
+    .then((config) => config && store.write(async (tx) => setMetadata(tx, 'nodes', config.nodes)))
     .catch(console.warn)
   const timeout = new Promise<undefined>(
-    (resolve) => cached.length > 0 && setTimeout(resolve, CACHED_NODES_FALLBACK_MS),
+    (resolve) => cachedNodes.length > 0 && setTimeout(resolve, CACHED_NODES_FALLBACK_MS),
   )
-  const discovered = await Promise.race([request, timeout])
-  return [...new Set([seedNode, ...(discovered?.nodes ?? cached)])]
+  const config = await Promise.race([request, timeout])
+  return [...new Set([seedNode, ...(config?.nodes ?? cachedNodes)])]
 }
 
 const DISCOVERY_TIMEOUT_MS = 2_000

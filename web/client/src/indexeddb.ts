@@ -13,7 +13,7 @@ import {
 
 const TABLES = Object.keys(PRIMARY_KEYS) as Table[]
 
-/** Opens the database `name`. */
+/** Opens the database `name`, creating it if necessary. Rejects if IndexedDB is unavailable. */
 export async function openIndexedDb(name = 'roost'): Promise<Store> {
   return new IndexedDbStore(name, await connect(name))
 }
@@ -34,7 +34,7 @@ async function connect(name: string): Promise<IDBPDatabase> {
 
 class IndexedDbStore implements Store {
   readonly #closed = new AbortController()
-  readonly #running = new Set<Transaction>()
+  readonly #activeTransactions = new Set<Transaction>()
   /** Set while the page is in the back/forward cache. Resolves when the page is shown again. */
   #suspension?: Promise<unknown>
 
@@ -61,7 +61,7 @@ class IndexedDbStore implements Store {
         await Promise.all([...tx.pendingWrites, transaction.done])
         return result
       } catch (error) {
-        for (const change of tx.pendingWrites) change.catch(() => {})
+        for (const write of tx.pendingWrites) write.catch(() => {})
         abort(transaction)
         throw error
       }
@@ -87,12 +87,13 @@ class IndexedDbStore implements Store {
     this.#suspension = new Promise((resolve) =>
       addEventListener('pageshow', resolve, { once: true }),
     ).then(() => (this.#suspension = undefined))
-    for (const transaction of this.#running)
-      if (abort(transaction)) this.#running.delete(transaction)
+    for (const transaction of this.#activeTransactions)
+      if (abort(transaction)) this.#activeTransactions.delete(transaction)
   }
 
   /**
-   * Runs `fn` in a transaction. If a suspension aborts it, it is rerun when the page is restored.
+   * Runs `fn` in a transaction. If `#suspend` aborts the transaction, `fn` is run again when the
+   * page is restored.
    */
   async #run<Result>(
     mode: 'readonly' | 'readwrite',
@@ -101,13 +102,13 @@ class IndexedDbStore implements Store {
     for (;;) {
       if (this.#suspension) await this.#suspension
       const transaction = await this.#begin(mode)
-      this.#running.add(transaction)
+      this.#activeTransactions.add(transaction)
       try {
         return await fn(transaction)
       } catch (error) {
-        if (this.#running.has(transaction)) throw error
+        if (this.#activeTransactions.has(transaction)) throw error
       } finally {
-        this.#running.delete(transaction)
+        this.#activeTransactions.delete(transaction)
       }
     }
   }
@@ -128,7 +129,7 @@ class IndexedDbStore implements Store {
 
 type Transaction = IDBPTransaction<unknown, Table[], 'readonly' | 'readwrite'>
 
-/** Returns false if the transaction has already finished. */
+/** Aborts a transaction. Returns false if it has already finished. */
 function abort(transaction: Transaction): boolean {
   transaction.done.catch(() => {})
   try {
@@ -160,13 +161,13 @@ class IndexedDbTransaction implements WriteTransaction {
             : null
     const objectStore = this.transaction.objectStore(table)
     if (!reverse) return objectStore.getAll(keys, limit)
-    const found: Tables[T][] = []
+    const rows: Tables[T][] = []
     let cursor = await objectStore.openCursor(keys, 'prev')
-    while (cursor && found.length < (limit ?? Infinity)) {
-      found.push(cursor.value)
+    while (cursor && rows.length < (limit ?? Infinity)) {
+      rows.push(cursor.value)
       cursor = await cursor.continue()
     }
-    return found
+    return rows
   }
 
   put<T extends Table>(table: T, row: Tables[T]): void {

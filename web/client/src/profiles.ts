@@ -24,7 +24,7 @@ import { ContactSchema } from './gen/roost/v1/messaging_pb.js'
 const AGE_MAX_MS = 60 * 60 * 1000
 /** Maximum number of profiles per request. */
 const BATCH_MAX = 100
-/** Minimum delay after a request that returned nothing. */
+/** Minimum delay after a request that failed or did not return any profiles. */
 const RETRY_DELAY_MS = 5_000
 
 export interface ProfileFetcherOptions {
@@ -35,7 +35,7 @@ export interface ProfileFetcherOptions {
 }
 
 export class ProfileFetcher {
-  readonly #pending = new Set<string>()
+  readonly #pendingIds = new Set<string>()
   #timer?: ReturnType<typeof setTimeout>
   #isBusy = false
   #needsContacts = false
@@ -51,7 +51,7 @@ export class ProfileFetcher {
     )
       return
     if (cached?.isStale) this.#needsContacts = true
-    this.#pending.add(id)
+    this.#pendingIds.add(id)
     this.schedule()
   }
 
@@ -59,33 +59,34 @@ export class ProfileFetcher {
    * Schedules a fetch. Using a timer batches all profiles read during one render into one request.
    */
   schedule(delayMs = 0): void {
-    if (this.#isBusy || this.#pending.size === 0 || !this.options.isOnline()) return
+    if (this.#isBusy || this.#pendingIds.size === 0 || !this.options.isOnline()) return
     this.#isBusy = true
     this.#timer = setTimeout(() => void this.#run(), delayMs)
   }
 
   reset(): void {
     clearTimeout(this.#timer)
-    this.#pending.clear()
+    this.#pendingIds.clear()
     this.#isBusy = false
   }
 
   async #run(): Promise<void> {
-    const ids = [...this.#pending].slice(0, BATCH_MAX)
+    const ids = [...this.#pendingIds].slice(0, BATCH_MAX)
     let delayMs = RETRY_DELAY_MS
     try {
       if (this.#needsContacts) await this.#fetchContacts(ids)
-      const fetched = await this.#fetchProfiles(ids)
-      for (const id of fetched) this.#pending.delete(id)
-      if (fetched.length > 0) delayMs = 0
+      const fetchedIds = await this.#fetchProfiles(ids)
+      for (const id of fetchedIds) this.#pendingIds.delete(id)
+      if (fetchedIds.length > 0) delayMs = 0
     } catch (error) {
-      // The UI shows phone numbers in the meantime. The next read retries.
-      for (const id of ids) this.#pending.delete(id)
+      // Give up for now; the next read schedules these ids again. Until then, the UI shows phone
+      // numbers.
+      for (const id of ids) this.#pendingIds.delete(id)
       if (error instanceof ServerError) delayMs = Math.max(delayMs, error.retryAfterMs)
       else console.error('Roost: failed to store profiles', error)
     }
     // Move the ids that are still missing to the back of the queue.
-    for (const id of ids) if (this.#pending.delete(id)) this.#pending.add(id)
+    for (const id of ids) if (this.#pendingIds.delete(id)) this.#pendingIds.add(id)
     this.#isBusy = false
     this.schedule(delayMs)
   }
@@ -96,10 +97,11 @@ export class ProfileFetcher {
    */
   async #fetchContacts(chats: string[]): Promise<void> {
     const { contacts } = await this.options.accounts.listContacts({})
-    const listed = new Map(contacts.map((contact) => [contact.user, contact]))
+    const contactsByUser = new Map(contacts.map((contact) => [contact.user, contact]))
     await this.options.write(chats, async (tx) => {
       for (const { id, isStale } of await tx.scan('profiles')) {
-        if (isStale) await storeContact(tx, listed.get(id) ?? create(ContactSchema, { user: id }))
+        if (isStale)
+          await storeContact(tx, contactsByUser.get(id) ?? create(ContactSchema, { user: id }))
       }
     })
     this.#needsContacts = false
@@ -108,20 +110,20 @@ export class ProfileFetcher {
   /** Returns the ids for which the server returned a profile. */
   async #fetchProfiles(users: string[]): Promise<string[]> {
     const { profiles } = await this.options.accounts.getProfiles({ users })
-    const fresh = await Promise.all(
+    const fetchedProfiles = await Promise.all(
       Object.entries(profiles).map(([id, profile]) => this.#toCachedProfile(id, profile)),
     )
-    const ids = fresh.map(({ id }) => id)
+    const ids = fetchedProfiles.map(({ id }) => id)
     await this.options.write(ids, async (tx) => {
-      let isRenamed = false
-      for (const profile of fresh) {
+      let anyNameChanged = false
+      for (const profile of fetchedProfiles) {
         const cached = await tx.get('profiles', profile.id)
         // Keep a group's name after this user has left it.
         const name = profile.name || (isGroup(profile.id) && cached?.name) || ''
         tx.put('profiles', { ...cached, ...profile, name })
-        isRenamed ||= name !== (cached?.name ?? '')
+        anyNameChanged ||= name !== (cached?.name ?? '')
       }
-      if (isRenamed) await markAmbiguousNames(tx)
+      if (anyNameChanged) await markAmbiguousNames(tx)
     })
     return ids
   }

@@ -76,15 +76,16 @@ export class Reconnector {
    * restart and repeat earlier values.
    */
   readonly #leaderToken = Math.random()
-  #hasClaimed = false
+  #hasClaimedLeadership = false
   #nodes: string[]
   #connection?: Connection
   #state: ConnectionState = { type: 'connecting' }
   /** Set if the last write failed. */
   #storeError?: 'full' | 'storeFailed'
+  /** Epoch of this client's first session. The server uses it to determine the newer client. */
   #epoch?: Epoch
   #failures = 0
-  #retry?: () => void
+  #endBackoff?: () => void
   #isPresent = false
 
   constructor(options: ReconnectorOptions) {
@@ -99,7 +100,7 @@ export class Reconnector {
     })
     options.stopSignal.addEventListener('abort', () => {
       this.#connection?.close()
-      this.#retry?.()
+      this.#endBackoff?.()
     })
   }
 
@@ -129,16 +130,16 @@ export class Reconnector {
 
   /** Sends a chat's pending messages, files and read mark. */
   flushChat(chat: string): void {
-    if (this.#hasClaimed) void this.#transfers.schedule()
+    if (this.#hasClaimedLeadership) void this.#transfers.schedule()
     this.#connection?.flushChat(chat)
-    this.#retry?.()
+    this.#endBackoff?.()
   }
 
   /** Connects immediately, or pings the server if already connected. */
   reconnect(): void {
-    if (this.#hasClaimed) void this.#transfers.schedule(true)
+    if (this.#hasClaimedLeadership) void this.#transfers.schedule(true)
     this.#connection?.sendBestEffort((session) => session.ping(Date.now()))
-    this.#retry?.()
+    this.#endBackoff?.()
   }
 
   /** Broadcasts the connection state to all tabs. */
@@ -161,10 +162,10 @@ export class Reconnector {
     this.#connection?.sendBestEffort((session) => session.presence(isOnline, to))
   }
 
-  /** Resolves when the connection closes, with the server's goodbye, if any. */
+  /** Opens a connection. When it closes, resolves with the server's goodbye, if any. */
   async #connect(): Promise<Goodbye | undefined> {
     const { account, store, broadcast, stopSignal, connect } = this.#options
-    if (!this.#hasClaimed) await this.#claimLeadership()
+    if (!this.#hasClaimedLeadership) await this.#claimLeadership()
     const mustProbe = typeof document !== 'undefined' && this.#failures >= PROBE_AFTER_FAILURES
     if (mustProbe && !(await isReachable(this.#nodes[0] ?? ''))) return undefined
     const cursor = await store.read((tx) => getMetadata(tx, 'cursor'))
@@ -187,12 +188,16 @@ export class Reconnector {
   async #claimLeadership(): Promise<void> {
     const { account, stopSignal } = this.#options
     await this.#monitoredWrite(async (tx) => {
-      const stored = await getMetadata(tx, 'account')
-      if (stopSignal.aborted || stored?.user !== account.user || stored.device !== account.device)
+      const storedAccount = await getMetadata(tx, 'account')
+      if (
+        stopSignal.aborted ||
+        storedAccount?.user !== account.user ||
+        storedAccount.device !== account.device
+      )
         throw new LeadershipLostError()
       setMetadata(tx, 'leaderToken', this.#leaderToken)
     })
-    this.#hasClaimed = true
+    this.#hasClaimedLeadership = true
     void this.#transfers.schedule()
   }
 
@@ -203,6 +208,7 @@ export class Reconnector {
     if (this.#isPresent) this.sendPresence(true)
   }
 
+  /** Returns true if the server has permanently rejected the device. */
   async #handleGoodbye(goodbye: Goodbye | undefined): Promise<boolean> {
     if (!goodbye?.error || goodbye.error.retryable) return false
     const { code } = goodbye.error
@@ -210,7 +216,7 @@ export class Reconnector {
     if (code === Code.BAD_CURSOR) await this.#write(async (tx) => tx.delete('metadata', 'cursor'))
     if (code === Code.BAD_CURSOR) return false
     // Failing to store this flag is harmless: a new tab would just let the user queue messages
-    // until it connects and learns of the removal.
+    // until it connects and is rejected too.
     if (isDeviceRemovedCode(code))
       await this.#write(async (tx) => setMetadata(tx, 'isRemoved', true)).catch(console.warn)
     this.broadcastState({ type: 'ended', code })
@@ -235,7 +241,7 @@ export class Reconnector {
       Math.min(BACKOFF_MS.first * 2 ** this.#failures++, BACKOFF_MS.max) * Math.random()
     let timer: ReturnType<typeof setTimeout> | undefined
     await new Promise<void>((resolve) => {
-      this.#retry = resolve
+      this.#endBackoff = resolve
       timer = setTimeout(resolve, Math.max(Number(goodbye?.afterMs ?? 0n), backoffMs))
       // A state listener may have closed the client.
       if (this.#options.stopSignal.aborted) resolve()
@@ -243,7 +249,7 @@ export class Reconnector {
     clearTimeout(timer)
   }
 
-  /** Runs a write transaction that only the leader may make. */
+  /** Runs a write transaction, or throws `LeadershipLostError` if this tab is not the leader. */
   #write<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result> {
     return this.#monitoredWrite(async (tx) => {
       await this.#assertLeader(tx)
@@ -258,7 +264,7 @@ export class Reconnector {
 
   /**
    * Runs a write transaction and tracks the store's health. After a write fails, the connection
-   * state reports a store error until a later write succeeds in storing a row.
+   * state reports a store error until a later write successfully stores a row.
    */
   async #monitoredWrite<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result> {
     const { store, stopSignal } = this.#options

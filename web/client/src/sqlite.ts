@@ -25,7 +25,7 @@ const SQLITE_BUSY = 5
 /**
  * Opens the database at `path`, creating it with mode 0600 if it does not exist.
  *
- * @throws Error if another process has the file open, or it is not a Roost database.
+ * @throws Error if another process has the file open, or if the file is not a Roost database.
  */
 export function openSqlite(path: string): Store {
   // Only touch the file if it is new: closing any descriptor of an existing file would release this
@@ -57,7 +57,7 @@ export function openSqlite(path: string): Store {
 class SqliteStore implements Store {
   readonly #tx: SqliteTransaction
   #queue: Promise<unknown> = Promise.resolve()
-  #pending = 0
+  #pendingCount = 0
 
   constructor(private readonly database: DatabaseSync) {
     this.#tx = new SqliteTransaction(database)
@@ -94,17 +94,20 @@ class SqliteStore implements Store {
     })
   }
 
-  /** An idle store closes synchronously, so that the file can be reopened right away. */
+  /**
+   * Closes the store after pending transactions finish. An idle store closes synchronously, so that
+   * the file can be reopened right away.
+   */
   close(): void {
-    if (this.#pending === 0) this.database.close()
+    if (this.#pendingCount === 0) this.database.close()
     else void this.#serialize(async () => this.database.close()).catch(console.warn)
   }
 
   #serialize<Result>(fn: () => Promise<Result>): Promise<Result> {
-    this.#pending += 1
-    const done = this.#queue.then(fn).finally(() => (this.#pending -= 1))
-    this.#queue = done.catch(() => {})
-    return done
+    this.#pendingCount += 1
+    const result = this.#queue.then(fn).finally(() => (this.#pendingCount -= 1))
+    this.#queue = result.catch(() => {})
+    return result
   }
 }
 
@@ -114,10 +117,10 @@ class SqliteTransaction implements WriteTransaction {
   constructor(private readonly database: DatabaseSync) {}
 
   async get<T extends Table>(table: T, key: Key): Promise<Tables[T] | undefined> {
-    const found = this.#prepare(`SELECT row FROM "${table}" WHERE ${compare(table, key, '=')}`).get(
-      ...keyParts(key),
-    )
-    return found && deserialize(found.row as Uint8Array)
+    const result = this.#prepare(
+      `SELECT row FROM "${table}" WHERE ${compare(table, key, '=')}`,
+    ).get(...keyParts(key))
+    return result && deserialize(result.row as Uint8Array)
   }
 
   async scan<T extends Table>(
@@ -134,12 +137,12 @@ class SqliteTransaction implements WriteTransaction {
     const select = this.#prepare(
       `SELECT row FROM "${table}" WHERE ${conditions.join(' AND ')} ORDER BY ${orderBy.join()} LIMIT ?`,
     )
-    const found = select.all(
+    const rows = select.all(
       ...keyParts(first ?? []),
       ...keyParts(last ?? []),
       limit === Infinity ? -1 : limit,
     )
-    return found.map(({ row }) => deserialize(row as Uint8Array))
+    return rows.map(({ row }) => deserialize(row as Uint8Array))
   }
 
   put<T extends Table>(table: T, row: Tables[T]): void {

@@ -43,9 +43,9 @@ export type ConnectionState =
   | { type: 'online' }
   /** The server permanently rejected the device. `code` is a protocol `Code`. */
   | { type: 'ended'; code: number }
-  /** Storage is full, so no messages are received. */
+  /** Storage is full, so messages cannot be received. */
   | { type: 'full' }
-  /** The store is failing for another reason, so no messages are received. */
+  /** The store is failing for another reason, so messages cannot be received. */
   | { type: 'storeFailed' }
 
 /** Decides which tab holds the connection, and passes messages between tabs. */
@@ -79,7 +79,7 @@ const REQUEUE_DELAY_MS = 250
 
 /**
  * Creates the election for a tab or service worker. A service worker yields to any tab, and takes
- * over only from suspended ones.
+ * over only from a suspended tab.
  */
 export function tabLeaderElection(
   name: string,
@@ -87,27 +87,28 @@ export function tabLeaderElection(
 ): LeaderElection {
   const isWorker = typeof document === 'undefined'
   const channel = new BroadcastChannel(name)
-  const closed = new AbortController()
+  const shutdown = new AbortController()
   /** Set while this tab holds the lock. */
   let heldLock: AbortController | undefined
   let onPong: (() => void) | undefined
   /**
-   * Set while Chromium has frozen this tab. It still receives channel messages but cannot finish
-   * any work, so it ignores pings and starts nothing that other tabs would wait for.
+   * Set while Chromium has frozen this tab. A frozen tab still receives channel messages but cannot
+   * finish any work, so it ignores pings and defers other messages rather than start work that
+   * would block other tabs.
    */
-  let deferred: TabMessage[] | undefined
+  let deferredMessages: TabMessage[] | undefined
   const broadcast = (message: TabMessage): void => {
-    if (!closed.signal.aborted) channel.postMessage(message)
+    if (!shutdown.signal.aborted) channel.postMessage(message)
   }
   channel.onmessage = ({ data }: MessageEvent<TabMessage>) => {
-    if (deferred) return void (data.type !== 'ping' && deferred.push(data))
+    if (deferredMessages) return void (data.type !== 'ping' && deferredMessages.push(data))
     if (data.type === 'ping' && heldLock && !isWorker) broadcast({ type: 'pong' })
     else if (data.type === 'pong') onPong?.()
     else onMessage(data)
   }
   const resume = (): void => {
-    const messages = deferred ?? []
-    deferred = undefined
+    const messages = deferredMessages ?? []
+    deferredMessages = undefined
     messages.forEach(onMessage)
   }
   const pingLeader = (): Promise<boolean> =>
@@ -131,8 +132,8 @@ export function tabLeaderElection(
         if (heldLock === leadership) heldLock = undefined
       }
       const campaign = async (): Promise<void> => {
-        while (!closed.signal.aborted) {
-          await holdLock({ signal: closed.signal })
+        while (!shutdown.signal.aborted) {
+          await holdLock({ signal: shutdown.signal })
           await new Promise((resolve) => setTimeout(resolve, REQUEUE_DELAY_MS))
         }
       }
@@ -142,22 +143,24 @@ export function tabLeaderElection(
         isChecking = true
         const isAlive = await pingLeader()
         isChecking = false
-        if (!isAlive && !heldLock && !closed.signal.aborted) await holdLock({ steal: true })
+        if (!isAlive && !heldLock && !shutdown.signal.aborted) await holdLock({ steal: true })
       }
       void campaign()
       void checkLeader()
       if (isWorker) return
       document.addEventListener('visibilitychange', () => void checkLeader(), {
-        signal: closed.signal,
+        signal: shutdown.signal,
       })
-      document.addEventListener('freeze', () => (deferred = []), { signal: closed.signal })
-      document.addEventListener('resume', resume, { signal: closed.signal })
+      document.addEventListener('freeze', () => (deferredMessages = []), {
+        signal: shutdown.signal,
+      })
+      document.addEventListener('resume', resume, { signal: shutdown.signal })
       const timer = setInterval(() => void checkLeader(), PING_INTERVAL_MS)
-      closed.signal.addEventListener('abort', () => clearInterval(timer))
+      shutdown.signal.addEventListener('abort', () => clearInterval(timer))
     },
     broadcast,
     close() {
-      closed.abort()
+      shutdown.abort()
       heldLock?.abort()
       channel.close()
     },
@@ -166,10 +169,10 @@ export function tabLeaderElection(
 
 /** Creates a trivial election for a process that has exclusive access to its store. */
 export function singleProcessElection(): LeaderElection {
-  const closed = new AbortController()
+  const shutdown = new AbortController()
   return {
-    whileLeader: (fn) => void fn(closed.signal),
+    whileLeader: (fn) => void fn(shutdown.signal),
     broadcast: () => {},
-    close: () => closed.abort(),
+    close: () => shutdown.abort(),
   }
 }

@@ -61,18 +61,18 @@ function mockRpc(
     signal: AbortSignal,
   ) => Uint8Array | Promise<Uint8Array>,
 ): void {
-  const framed = (flag: number, bytes: Uint8Array) => {
-    const head = Buffer.from([flag, 0, 0, 0, 0])
-    head.writeUInt32BE(bytes.length, 1)
-    return Buffer.concat([head, bytes])
+  const grpcFrame = (flag: number, bytes: Uint8Array) => {
+    const header = Buffer.from([flag, 0, 0, 0, 0])
+    header.writeUInt32BE(bytes.length, 1)
+    return Buffer.concat([header, bytes])
   }
   test.mock.method(
     globalThis,
     'fetch',
     async (url: string, { body, signal }: { body: Uint8Array; signal: AbortSignal }) => {
       const frames = [
-        framed(0, await respond(url, body.subarray(5), signal)),
-        framed(0x80, Buffer.from('grpc-status: 0\r\n')),
+        grpcFrame(0, await respond(url, body.subarray(5), signal)),
+        grpcFrame(0x80, Buffer.from('grpc-status: 0\r\n')),
       ]
       return new Response(Buffer.concat(frames), {
         headers: { 'content-type': 'application/grpc-web+proto' },
@@ -115,7 +115,7 @@ for (const [name, fail] of Object.entries(FAILURES)) {
   })
 }
 
-test('after a failed write, later frames do not advance the cursor, and the state is full until a write succeeds', async (test, server, errors) => {
+test('a failed write stops the cursor and is reported until a write succeeds', async (test, server, errors) => {
   const store = await signedUpStore()
   let failures = 0
   const write: Store['write'] = (fn) =>
@@ -144,26 +144,26 @@ test('after a failed write, later frames do not advance the cursor, and the stat
   assert.deepEqual(await texts(roost), ['1', '2', '3'])
 })
 
-test('a tab that resumes after losing leadership neither stores nor acknowledges anything', async (test, server) => {
+test('a tab that has lost leadership does not store or acknowledge entries', async (test, server) => {
   const store = await signedUpStore()
-  let ended: Promise<void> | undefined
+  let leaderTask: Promise<void> | undefined
   const leaderElection: RoostOptions['leaderElection'] = () => ({
     ...singleProcessElection(),
-    whileLeader: (fn) => (ended = fn(new AbortController().signal)),
+    whileLeader: (fn) => (leaderTask = fn(new AbortController().signal)),
   })
   const roost = await server.open(test, store, { leaderElection })
   const socket = await server.welcome()
   await store.write(async (tx) => setMetadata(tx, 'leaderToken', -1))
   push(socket, 1n)
   socket.emit({ case: 'goodbye', value: { error: { code: Code.DISPLACED } } })
-  await ended
+  await leaderTask
   assert.deepEqual(
     [await texts(roost), socket.received.items, roost.connection.type],
     [[], [], 'online'],
   )
 })
 
-test('a service worker attaches with the lowest epoch, and reconnects when a tab displaces it', async (test, server) => {
+test('a service worker uses the lowest epoch and reconnects when displaced', async (test, server) => {
   await server.open(test, await signedUpStore(), { isBackground: true })
   const first = await server.welcome()
   first.emit({ case: 'goodbye', value: { error: { code: Code.DISPLACED } } })
@@ -174,11 +174,11 @@ test('a service worker attaches with the lowest epoch, and reconnects when a tab
 test('sign-in, connection state and sign-out propagate to all tabs', async (test, server) => {
   mockRpc(test, () => new Uint8Array())
   const [name, leaderElection] = [crypto.randomUUID(), mockTabs()]
-  const tab = async () => server.open(test, await openIndexedDb(name), { leaderElection })
-  const [first, second] = [await tab(), await tab()]
+  const openTab = async () => server.open(test, await openIndexedDb(name), { leaderElection })
+  const [first, second] = [await openTab(), await openTab()]
   await second.linkDevice('ann', 'code', 'browser')
   assert.equal((await server.welcome()).hello?.user, 'ann')
-  const third = await tab()
+  const third = await openTab()
   await until(third, () => third.connection.type === 'online')
   await assert.rejects(third.linkDevice('carol', 'code', 'browser'), /sign out first/)
   await third.signOut()
@@ -198,12 +198,12 @@ test('a read mark is sent only after the acknowledgement is committed', async (t
   socket.emit({ case: 'receipts', value: {} })
   assert.equal((await socket.received.next()).case, 'receiptAck')
   socket.emit({ case: 'ack', value: { cursor: messageRef(1n) } })
-  const mark = await socket.received.next()
-  assert.ok(mark.case === 'read')
-  assert.deepEqual([mark.value.from, mark.value.upTo?.seq], [BOB, 1n])
+  const readMark = await socket.received.next()
+  assert.ok(readMark.case === 'read')
+  assert.deepEqual([readMark.value.from, readMark.value.upTo?.seq], [BOB, 1n])
 })
 
-test('a handler continues after an exception, and two handlers produce one reply', async (test, server, errors) => {
+test('handlers survive an exception, and two of them send only one reply', async (test, server, errors) => {
   const roost = await server.open(test, await signedUpStore())
   for (let bot = 0; bot < 2; bot++) {
     roost.onMessage(({ content }) =>
@@ -220,11 +220,11 @@ test('profiles are fetched in batches of 100, and missing ones are retried', asy
   const requests: number[] = []
   mockRpc(test, (_, request) => {
     const { users } = fromBinary(GetProfilesRequestSchema, request)
-    const known = users.slice(requests.push(users.length) === 1 ? 10 : 0)
+    const returnedUsers = users.slice(requests.push(users.length) === 1 ? 10 : 0)
     return toBinary(
       ProfilesSchema,
       create(ProfilesSchema, {
-        profiles: Object.fromEntries(known.map((user) => [user, { name: user }])),
+        profiles: Object.fromEntries(returnedUsers.map((user) => [user, { name: user }])),
       }),
     )
   })
@@ -249,7 +249,7 @@ test('presence subscriptions are refetched after a restore', async (test, server
         )
       : toBinary(ProfilesSchema, create(ProfilesSchema, { profiles: { [BOB]: {} } })),
   )
-  // Since the backup, Ann has shared her presence with Bob and revoked it from Carol.
+  // Since the backup, Ann has shared her presence with Bob and stopped sharing it with Carol.
   const store = await signedUpStore()
   await store.write(async (tx) => {
     tx.put('profiles', {
@@ -284,7 +284,7 @@ test('presence subscriptions are refetched after a restore', async (test, server
   )
 })
 
-test('a call fails over when a node hangs, and the next call starts at the new node', async (test, server) => {
+test('a call fails over from a hung node, and the next call skips that node', async (test, server) => {
   const roost = await server.open(test, await openIndexedDb(crypto.randomUUID()))
   const requests: string[] = []
   test.mock.timers.enable({ apis: ['setTimeout'] })
@@ -300,7 +300,7 @@ test('a call fails over when a node hangs, and the next call starts at the new n
   )
 })
 
-test('a node may have a base path and a trailing slash', async (test, server) => {
+test('a node URL may have a base path and a trailing slash', async (test, server) => {
   const requests: string[] = []
   mockRpc(test, (url) => {
     requests.push(url)
@@ -337,7 +337,9 @@ test('application ids are encoded the same way as on the server', async () => {
     'billing',
   ]
   assert.deepEqual(appIds.map(toRoostId), expected)
-  for (const id of ['Q'.repeat(29), 'q'.repeat(59)]) toRoostId(`user:${id}`)
+  // These are the longest ids that are not hashed.
+  for (const id of ['Q'.repeat(29), 'q'.repeat(59)])
+    assert.equal(toAppId(toRoostId(`user:${id}`)), id)
   assert.equal(
     toRoostId(`user:${'Q'.repeat(30)}`),
     'user._90a3c89d16d0fc995af32a183c4dd79a575d88714',
@@ -355,14 +357,15 @@ test('application ids are encoded the same way as on the server', async () => {
 })
 
 /**
- * Mocks token logins, with one device per key. The responses to the first `lost` calls are dropped.
+ * Mocks token logins, with one device per key. The responses to the first `lostResponses` calls are
+ * dropped.
  */
-function mockLogins(test: TestContext, lost = 0): { key: string; name: string }[] {
+function mockLogins(test: TestContext, lostResponses = 0): { key: string; name: string }[] {
   const requests: { key: string; name: string }[] = []
   mockRpc(test, (url, request) => {
     if (!url.endsWith('/TokenLogin')) return new Uint8Array()
     const { token, key, deviceName } = fromBinary(TokenLoginRequestSchema, request)
-    if (requests.push({ key: key.join(), name: deviceName }) <= lost)
+    if (requests.push({ key: key.join(), name: deviceName }) <= lostResponses)
       throw new Error('the response was lost')
     const device = new Set(requests.map(({ key }) => key)).size
     return toBinary(
@@ -390,12 +393,12 @@ test('token login adds one device per store and rejects another user', async (te
   assert.deepEqual(requests, Array(3).fill(requests[0]))
 })
 
-test('a removed device logs in as a new one, keeps its chats, and sends nothing twice', async (test, server) => {
+test('logging in after device removal keeps the chats and does not resend', async (test, server) => {
   const requests = mockLogins(test)
   const roost = await server.open(test, await openIndexedDb(crypto.randomUUID()))
   await roost.logIn(tokenFor('ann'), 'page')
   const first = await server.welcome()
-  await roost.send(BOB, 'unanswered')
+  await roost.send(BOB, 'in flight')
   await first.received.next()
   push(first, 1n)
   await first.received.next()
@@ -414,7 +417,7 @@ test('a removed device logs in as a new one, keeps its chats, and sends nothing 
   )
 })
 
-test('a replaced device links again only as the same user', async (test, server) => {
+test('a replaced device can be relinked only to the same user', async (test, server) => {
   mockRpc(test, () => new Uint8Array())
   const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()
@@ -428,7 +431,7 @@ test('a replaced device links again only as the same user', async (test, server)
   assert.deepEqual([await texts(roost), roost.isRemoved], [['1'], false])
 })
 
-test('signing out works without a node', async (test, server) => {
+test('signing out works while offline', async (test, server) => {
   test.mock.method(globalThis, 'fetch', () => Promise.reject(new TypeError('offline')))
   const roost = await server.open(test, await signedUpStore())
   assert.deepEqual([await roost.signOut(), roost.account], [false, undefined])
@@ -446,7 +449,7 @@ test('a store error other than a full disk is reported as storeFailed', async (t
   await until(roost, () => roost.connection.type === 'storeFailed')
 })
 
-test('deleted text remains in no table and no quote', async (test, server) => {
+test('deleted text does not remain in any table or quote', async (test, server) => {
   const store = await signedUpStore()
   const roost = await server.open(test, store)
   const socket = await server.welcome()
@@ -464,13 +467,13 @@ test('deleted text remains in no table and no quote', async (test, server) => {
     assert.doesNotMatch(JSON.stringify(await store.read((tx) => tx.scan(table))), /secret/)
 })
 
-test('search ignores accents and the order of words', async (test, server) => {
+test('search ignores accents and word order', async (test, server) => {
   const roost = await server.open(test, await signedUpStore())
   await roost.send(BOB, 'Müller café')
   assert.equal((await roost.search('cafe muller', 9)).length, 1)
 })
 
-test('a quote names the real author of its message', async (test, server) => {
+test('a quote shows the real author of the quoted message', async (test, server) => {
   const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()
   const relatesTo = { relation: Relation.REPLY, author: 'shop', messageRef: messageRef(1n) }
@@ -480,7 +483,7 @@ test('a quote names the real author of its message', async (test, server) => {
   assert.equal((await roost.getMessages(BOB, 1))[0]?.reply?.author, BOB)
 })
 
-test('a sender can neither backdate a chat nor react with a text', async (test, server) => {
+test('a sender cannot backdate a chat or use text as a reaction', async (test, server) => {
   const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()
   const deliver = async (seq: bigint, fields: object) => {
@@ -507,26 +510,26 @@ test('one sender with many groups cannot starve a bot', async (test, server) => 
   const roost = await server.open(test, await signedUpStore())
   let release = (): void => {}
   const released = new Promise<void>((resolve) => (release = resolve))
-  const handled: string[] = []
+  const handledAuthors: string[] = []
   roost.onMessage(({ author }) => {
-    handled.push(author)
+    handledAuthors.push(author)
     return author === BOB ? release() : released
   })
   const socket = await server.welcome()
-  for (let number = 1; number <= 71; number++) {
-    const { seq, envelope } = entry(BigInt(number))
-    const fields = number <= 70 ? { from: 'carol', group: `group.${number}` } : {}
+  for (let index = 1; index <= 71; index++) {
+    const { seq, envelope } = entry(BigInt(index))
+    const fields = index <= 70 ? { from: 'carol', group: `group.${index}` } : {}
     socket.emit({
       case: 'entries',
       value: { incarnation: 1n, entries: [{ seq, envelope: { ...envelope, ...fields } }] },
     })
   }
-  for (let waits = 0; waits < 1_000 && handled.length < 71; waits++)
+  for (let attempt = 0; attempt < 1_000 && handledAuthors.length < 71; attempt++)
     await new Promise((resolve) => setTimeout(resolve, 10))
-  assert.deepEqual([handled.indexOf(BOB), handled.length], [4, 71])
+  assert.deepEqual([handledAuthors.indexOf(BOB), handledAuthors.length], [4, 71])
 })
 
-test('a handler that hangs in one chat still serves the others, and skips bot replies', async (test, server) => {
+test('a bot skips bot replies, and a hung chat does not block other chats', async (test, server) => {
   const roost = await server.open(test, await signedUpStore())
   roost.onMessage(({ chat, content }) =>
     chat === 'carol' ? new Promise(() => {}) : `re ${getText(content)}`,
@@ -553,7 +556,7 @@ test('the last event that a blocked user receives is an offline presence', async
   }
   roost.setPresence(true)
   assert.deepEqual(await nextEvent(), ['', true])
-  // This presence races with the offline presence that the server sends for the block.
+  // This online presence races with the offline presence that the server sends when Bob is blocked.
   mockRpc(test, () => {
     roost.requestPresence(BOB)
     return new Uint8Array()

@@ -5,7 +5,7 @@
 
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
-import table from '../../../proto/conformance.json' with { type: 'json' }
+import suite from '../../../proto/conformance.json' with { type: 'json' }
 import type { Roost } from '../src/client.js'
 import { getText } from '../src/core/body.js'
 import { SYSTEM_CHAT } from '../src/core/store.js'
@@ -19,7 +19,7 @@ import {
   signedUpStore,
 } from './mock_server.js'
 
-/** Maximum time that a send time may be ahead of the server's clock. */
+/** Maximum amount by which a send time may be ahead of the server's clock. */
 const AHEAD_MAX_MS = 300_000n
 
 const parseStatus = (arg = '') => Status[arg as keyof typeof Status]
@@ -43,6 +43,7 @@ class ModelServer {
   readonly #lastAttempts = new Map<string, Send>()
   /** Last accepted position, by producer id. */
   readonly #producers = new Map<bigint, bigint>()
+  /** Statuses that changed without a receipt, by message id. */
   readonly #unreported = new Map<string, Status>()
 
   constructor(
@@ -58,10 +59,10 @@ class ModelServer {
         for (const text of args) await this.roost.send(BOB, text)
         return
       case 'expect':
-        for (const [ahead, text] of args.entries()) await this.#expectSend(text, BigInt(ahead + 1))
+        for (const [index, text] of args.entries()) await this.#expectSend(text, BigInt(index + 1))
         return
       case 'respond': {
-        const { id, to, producerId, position } = this.#last(name)
+        const { id, to, producerId, position } = this.#lastAttempt(name)
         this.#producers.set(producerId, position)
         return this.socket.emit({
           case: 'send',
@@ -69,7 +70,7 @@ class ModelServer {
         })
       }
       case 'reject':
-        return this.#reject(this.#last(name), parseError(arg))
+        return this.#reject(this.#lastAttempt(name), parseError(arg))
       case 'disconnect':
         return this.socket.onerror?.()
       case 'goodbye':
@@ -90,7 +91,7 @@ class ModelServer {
         while (this.#acknowledged.seq < BigInt(name)) assert.equal(await this.#serve(), undefined)
         return
       case 'receipt': {
-        const covers = {
+        const coverage = {
           upToSeq: parseSeqs(args)[0],
           ranges: parseRanges(args, 'exactly'),
           lost: parseRanges(args, 'lost'),
@@ -100,12 +101,12 @@ class ModelServer {
           peer: BOB,
           status: parseStatus(name),
           incarnation: 1n,
-          ...covers,
+          ...coverage,
         }
         return this.socket.emit({ case: 'receipts', value: { receipts: [receipt] } })
       }
       case 'unreported':
-        return void this.#unreported.set(this.#last(name).id, parseStatus(arg))
+        return void this.#unreported.set(this.#lastAttempt(name).id, parseStatus(arg))
       case 'missed':
         return this.socket.emit({ case: 'receipts', value: { missedUpTo: ++this.#revision } })
       default:
@@ -120,18 +121,18 @@ class ModelServer {
       assert.equal(await this.#serve(), undefined)
   }
 
-  async #expectSend(name: string, ahead: bigint): Promise<void> {
+  async #expectSend(name: string, positionOffset: bigint): Promise<void> {
     let send: Send | undefined
     while (!send) send = await this.#serve()
-    const before = this.#lastAttempts.get(name) ?? send
+    const previousAttempt = this.#lastAttempts.get(name) ?? send
     const latestMs = this.#timeMs + AHEAD_MAX_MS
     this.#lastAttempts.set(name, send)
     assert.equal(new TextDecoder().decode(send.body), name)
-    assert.equal(send.position, (this.#producers.get(send.producerId) ?? 0n) + ahead)
-    assert.equal(send.id, before.id)
+    assert.equal(send.position, (this.#producers.get(send.producerId) ?? 0n) + positionOffset)
+    assert.equal(send.id, previousAttempt.id)
     assert.ok(
       send.sentAtMs <= latestMs &&
-        (send.sentAtMs === before.sentAtMs || before.sentAtMs > latestMs),
+        (send.sentAtMs === previousAttempt.sentAtMs || previousAttempt.sentAtMs > latestMs),
     )
   }
 
@@ -147,7 +148,10 @@ class ModelServer {
     })
   }
 
-  /** Reads one frame. Responds to acknowledgements and status queries, and returns messages. */
+  /**
+   * Reads one frame. Responds to it if it is an acknowledgement or status query, and returns it if
+   * it is a message.
+   */
   async #serve(): Promise<Send | undefined> {
     const frame = await this.socket.received.next()
     if (frame.case === 'receiptAck') this.#acknowledged.revision = frame.value.revision
@@ -165,12 +169,12 @@ class ModelServer {
     return undefined
   }
 
-  #last(name: string): Send {
+  #lastAttempt(name: string): Send {
     return this.#lastAttempts.get(name) ?? assert.fail(`${name} was never sent`)
   }
 }
 
-for (const { name, steps, sent = '', received = '', hasGap = false } of table.situations) {
+for (const { name, steps, sent = '', received = '', hasGap = false } of suite.situations) {
   test(name, { timeout: 30_000 }, async (test) => {
     const server = new MockServer()
     const roost = await server.open(test, await signedUpStore())
@@ -180,8 +184,8 @@ for (const { name, steps, sent = '', received = '', hasGap = false } of table.si
     await model.settle()
     await model.settle()
     const messages = await roost.getMessages(BOB, 100)
-    const statuses = messages.flatMap(({ status: sent }) =>
-      sent ? [sent.type === 'rejected' ? Code[sent.code] : sent.type.toUpperCase()] : [],
+    const statuses = messages.flatMap(({ status }) =>
+      status ? [status.type === 'rejected' ? Code[status.code] : status.type.toUpperCase()] : [],
     )
     assert.equal(statuses.join(' '), sent)
     assert.equal(

@@ -41,7 +41,7 @@ class MockMediaServer {
       return new Response('<h1>No backend</h1>', { status: Number(fault.slice(-3)) })
     if (typeof fault === 'number') return Response.json({ code: Code[fault] }, { status: 400 })
     const response = await this.#respond(method, pathname, new Headers(headers), body as Blob)
-    if (fault === 'no response') throw new TypeError('the connection broke')
+    if (fault === 'no response') throw new TypeError('connection reset')
     return response
   }
 
@@ -84,24 +84,26 @@ beforeEach(async () => {
   globalThis.fetch = ((url: string, init: RequestInit) => server.fetch(url, init)) as typeof fetch
 })
 
-/** Runs transfers as the leader tab until `until` returns true; by default, until none are left. */
+/**
+ * Runs transfers as the leader tab until `isDone` returns true; by default, until none are left.
+ */
 async function runLeader(
-  until = async () => (await store.read((tx) => tx.scan('transfers'))).length === 0,
+  isDone = async () => (await store.read((tx) => tx.scan('transfers'))).length === 0,
 ): Promise<void> {
-  const stopSignal = new AbortController()
+  const controller = new AbortController()
   const nodes = ['http://one', 'http://two']
-  const files = new FileTransfers({
+  const transfers = new FileTransfers({
     store,
     account,
     nodes,
     broadcast: () => {},
-    stopSignal: stopSignal.signal,
+    stopSignal: controller.signal,
     write: (fn) => store.write(fn),
     onReady: () => {},
   })
-  void files.schedule()
-  while (!(await until())) await new Promise((resolve) => setTimeout(resolve, 5))
-  stopSignal.abort()
+  void transfers.schedule()
+  while (!(await isDone())) await new Promise((resolve) => setTimeout(resolve, 5))
+  controller.abort()
 }
 
 const photo = {
@@ -121,8 +123,8 @@ const isComplete = (id: string): boolean =>
 
 /** Returns the file ids in the outbox, as the recipient would get them. */
 async function sentFileIds(): Promise<string[]> {
-  const queued = await store.read((tx) => tx.scan('outbox'))
-  return queued
+  const rows = await store.read((tx) => tx.scan('outbox'))
+  return rows
     .filter(({ kind }) => kind === Kind.FILE)
     .map(({ body }) => fromBinary(FileSchema, body).id)
 }
@@ -147,13 +149,13 @@ const cases: {
     requests: 5,
   },
   {
-    name: 'a proxy returns its own page',
+    name: 'a proxy returns its own error page',
     faults: { POST: ['proxy: 200'], PATCH: ['proxy: 200'] },
     requests: 7,
   },
   { name: 'the server is busy', faults: { POST: [Code.OVERLOADED] }, requests: 5 },
   {
-    name: 'the server forgets the upload',
+    name: 'the upload no longer exists on the server',
     faults: { PATCH: ['no connection'], HEAD: [Code.NOT_FOUND] },
     requests: 7,
   },
@@ -166,7 +168,7 @@ const cases: {
 ]
 
 for (const { name, faults = {}, requests, expected = { type: 'queued' } } of cases) {
-  test(`an upload when ${name}`, async () => {
+  test(`upload: ${name}`, async () => {
     server.faults = faults
     await send()
     await runLeader()
@@ -191,15 +193,15 @@ test('a new tab resumes the previous upload and sends the file once', async () =
   assert.ok(isComplete('file1'))
 })
 
-test('a file whose message is deleted during the upload is not sent and is removed from the server', async () => {
+test('deleting a message during its upload cancels the send and deletes the upload', async () => {
   server.faults = { PATCH: ['none', ...Array(3).fill('no connection')] }
   await send()
   await runLeader(async () => (server.files.get('file1')?.bytes.length ?? 0) > 0)
-  const deleted = await message()
-  assert.ok(deleted)
+  const deletedMessage = await message()
+  assert.ok(deletedMessage)
   await store.write(async (tx) => {
-    await deleteFile(tx, deleted)
-    tx.delete('messages', [deleted.chat, deleted.sortKey])
+    await deleteFile(tx, deletedMessage)
+    tx.delete('messages', [deletedMessage.chat, deletedMessage.sortKey])
   })
   await runLeader()
   assert.deepEqual(await sentFileIds(), [])
@@ -207,7 +209,7 @@ test('a file whose message is deleted during the upload is not sent and is remov
   assert.deepEqual(await store.read((tx) => tx.scan('files')), [])
 })
 
-test('a text waits for earlier files, which are sent in order', async () => {
+test('a text message waits for earlier files, which are sent in order', async () => {
   server.faults = { PATCH: Array(4).fill('no connection') }
   await send()
   await send()
@@ -217,14 +219,14 @@ test('a text waits for earlier files, which are sent in order', async () => {
   )
   assert.deepEqual(await store.read((tx) => listSendable(tx, ANN, {})), [])
   await runLeader()
-  const queued = await store.read((tx) =>
+  const rows = await store.read((tx) =>
     listSendable(tx, ANN, { first: [BOB], last: [BOB, Infinity] }),
   )
   assert.deepEqual(
-    queued.map(({ kind }) => kind),
+    rows.map(({ kind }) => kind),
     [Kind.FILE, Kind.FILE, Kind.TEXT],
   )
-  const [first = '', second = ''] = queued
+  const [first = '', second = ''] = rows
     .filter(({ kind }) => kind === Kind.FILE)
     .map(({ body }) => fromBinary(FileSchema, body).id)
   assert.ok(first < second)
@@ -255,8 +257,8 @@ test('an image is downloaded automatically, stored and released', async () => {
   server.faults = { GET: ['no connection', 'proxy: 404', 'proxy: 200'], POST: ['no connection'] }
   await receive('lake', PHOTO.length)
   await runLeader()
-  const row = await store.read((tx) => tx.scan('files'))
-  assert.ok(Buffer.from(row[0]?.bytes ?? []).equals(PHOTO))
+  const storedFiles = await store.read((tx) => tx.scan('files'))
+  assert.ok(Buffer.from(storedFiles[0]?.bytes ?? []).equals(PHOTO))
   assert.deepEqual(server.released, ['lake'])
 })
 

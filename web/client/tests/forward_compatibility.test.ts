@@ -45,13 +45,17 @@ function test(
 }
 
 /**
- * Delivers texts from Bob with the given field overrides. Returns all displayed messages once they
- * are acknowledged.
+ * Delivers one text message from Bob per element of `overrides`. Returns all displayed messages
+ * once they are acknowledged.
  */
-async function rendered(roost: Roost, socket: MockSocket, ...changes: object[]): Promise<string[]> {
-  const entries = changes.map((change, index) => {
+async function deliverAndRead(
+  roost: Roost,
+  socket: MockSocket,
+  ...overrides: object[]
+): Promise<string[]> {
+  const entries = overrides.map((fields, index) => {
     const { seq, envelope } = entry(BigInt(index + 1))
-    return { seq, envelope: Object.assign(create(EnvelopeSchema, envelope), change) }
+    return { seq, envelope: Object.assign(create(EnvelopeSchema, envelope), fields) }
   })
   socket.emit({ case: 'entries', value: { incarnation: 1n, entries } })
   const ack = await socket.received.next()
@@ -66,29 +70,29 @@ test('an unknown frame and unknown fields are ignored', async (roost, socket) =>
   socket.onmessage?.({
     data: toBinary(ServerFrameSchema, { ...create(ServerFrameSchema), $unknown }),
   })
-  assert.deepEqual(await rendered(roost, socket, { $unknown }), ['1'])
+  assert.deepEqual(await deliverAndRead(roost, socket, { $unknown }), ['1'])
 })
 
-test('an unknown notice is acknowledged, and not shown', async (roost, socket) => {
+test('an unknown notice is acknowledged but not shown', async (roost, socket) => {
   const body = toBinary(NoticeSchema, { ...create(NoticeSchema), $unknown })
-  assert.deepEqual(await rendered(roost, socket, { kind: Kind.NOTICE, body }, {}), ['2'])
+  assert.deepEqual(await deliverAndRead(roost, socket, { kind: Kind.NOTICE, body }, {}), ['2'])
 })
 
-test('an unknown kind is acknowledged and shown as such, and data is not shown', async (roost, socket) => {
-  assert.deepEqual(await rendered(roost, socket, { kind: UNKNOWN }, { kind: Kind.DATA }, {}), [
-    'unknown',
-    '3',
-  ])
+test('an unknown kind is shown as unknown, and data messages are hidden', async (roost, socket) => {
+  assert.deepEqual(
+    await deliverAndRead(roost, socket, { kind: UNKNOWN }, { kind: Kind.DATA }, {}),
+    ['unknown', '3'],
+  )
 })
 
-test('a message with an unknown relation is shown as a plain message and modifies nothing', async (roost, socket) => {
+test('a message with an unknown relation is shown as a plain message', async (roost, socket) => {
   const { relatesTo } = create(EnvelopeSchema, {
     relatesTo: { relation: UNKNOWN as Relation, author: BOB, messageRef: messageRef(1n) },
   })
-  assert.deepEqual(await rendered(roost, socket, {}, { relatesTo }), ['1', '2'])
+  assert.deepEqual(await deliverAndRead(roost, socket, {}, { relatesTo }), ['1', '2'])
 })
 
-test('a message rejected with an unknown code is retried only if the error is retryable', async (roost, socket) => {
+test('a send with an unknown error code is retried only if retryable', async (roost, socket) => {
   await roost.send(BOB, 'hello')
   for (const retryable of [true, false]) {
     const { id, to } = (await socket.received.next()).value as Send
@@ -104,7 +108,7 @@ test('a message rejected with an unknown code is retried only if the error is re
   )
 })
 
-test('a goodbye with an unknown code is final only if it is not retryable', async (roost, socket, server) => {
+test('a goodbye with an unknown code is final unless retryable', async (roost, socket, server) => {
   socket.emit({ case: 'goodbye', value: { error: { code: UNKNOWN as Code, retryable: true } } })
   const next = await server.welcome()
   next.emit({ case: 'goodbye', value: { error: { code: UNKNOWN as Code } } })
@@ -112,7 +116,7 @@ test('a goodbye with an unknown code is final only if it is not retryable', asyn
   assert.deepEqual(roost.connection, { type: 'ended', code: UNKNOWN })
 })
 
-test('a call rejected with an unknown code reports whether it is retryable', async (roost, _socket, _server, test) => {
+test('a call preserves an unknown error code and its retryable flag', async (roost, _socket, _server, test) => {
   const field = (number: number, bytes: Uint8Array) =>
     new BinaryWriter().tag(number, WireType.LengthDelimited).bytes(bytes).finish()
   for (const retryable of [true, false]) {
@@ -131,10 +135,8 @@ test('a call rejected with an unknown code reports whether it is retryable', asy
     test.mock.method(globalThis, 'fetch', async () => new Response('', { headers }))
     await assert.rejects(
       roost.accounts.listDevices({}),
-      (thrown) =>
-        thrown instanceof ServerError &&
-        thrown.code === UNKNOWN &&
-        thrown.isRetryable === retryable,
+      (error) =>
+        error instanceof ServerError && error.code === UNKNOWN && error.isRetryable === retryable,
     )
     test.mock.restoreAll()
   }

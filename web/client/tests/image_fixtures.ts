@@ -1,7 +1,7 @@
-/** Image fixtures that consist of only a header. */
+/** Image fixtures in which only the header is valid. */
 
-export function png(width: number, height: number, bytes = 33): Uint8Array<ArrayBuffer> {
-  const file = Buffer.from(new Uint8Array(bytes).map((_, index) => index * 7))
+export function png(width: number, height: number, sizeBytes = 33): Uint8Array<ArrayBuffer> {
+  const file = Buffer.from(new Uint8Array(sizeBytes).map((_, index) => index * 7))
   file.write('89504e470d0a1a0a0000000d49484452', 'hex')
   file.writeUInt32BE(width, 16)
   file.writeUInt32BE(height, 20)

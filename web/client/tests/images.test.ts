@@ -12,7 +12,7 @@ const gif = (frameSide: string) =>
   hex('474946383961 0100 0100 000000', `2c 0000 0000 ${frameSide} ${frameSide} 00 02 0144 00`, '3b')
 const frame = (side: string): string => `ffc0 000b 08 ${side} ${side} 01 011100`
 
-test('an image is accepted only if its real size is known and small', () => {
+test('an image is accepted only if its real dimensions are known and within the limit', () => {
   const files = {
     png: png(4_000, 3_000),
     gif: gif('0100'),
@@ -36,20 +36,20 @@ test('an image is accepted only if its real size is known and small', () => {
   )
 })
 
-test('a sender can neither disguise an extension nor attach a huge thumbnail', () => {
-  const received = (name: string, thumbnail: Uint8Array) => {
+test('a sender cannot disguise a file extension or attach a huge thumbnail', () => {
+  const receiveFile = (name: string, thumbnail: Uint8Array) => {
     const body = toBinary(FileSchema, create(FileSchema, { id: 'a', name, thumbnail }))
     const content = decodeContent(create(EnvelopeSchema, { kind: Kind.FILE, body }))
     return content?.type === 'file' && [content.file.name, content.file.thumbnail !== undefined]
   }
-  assert.deepEqual(received('bill\u202efdp.exe', png(16_000, 16_000)), ['bill_fdp.exe', false])
-  assert.deepEqual(received(`bill.pdf${' '.repeat(80)}.exe. `, png(256, 256)), [
+  assert.deepEqual(receiveFile('bill\u202efdp.exe', png(16_000, 16_000)), ['bill_fdp.exe', false])
+  assert.deepEqual(receiveFile(`bill.pdf${' '.repeat(80)}.exe. `, png(256, 256)), [
     'bill.pdf .exe',
     true,
   ])
-  assert.deepEqual(received(`bill.pdf${' \u200b\uffa0'.repeat(60)}.exe`, png(1, 1)), [
+  assert.deepEqual(receiveFile(`bill.pdf${' \u200b\uffa0'.repeat(60)}.exe`, png(1, 1)), [
     'bill.pdf .exe',
     true,
   ])
-  assert.deepEqual(received('❤️‍🔥.txt', png(1, 1)), ['❤️‍🔥.txt', true])
+  assert.deepEqual(receiveFile('❤️‍🔥.txt', png(1, 1)), ['❤️‍🔥.txt', true])
 })

@@ -79,9 +79,9 @@ async function respond(id: string, seq?: number): Promise<void> {
     ? { status: Status.ACCEPTED, messageRef: { incarnation: 1n, seq: BigInt(seq) } }
     : { status: Status.REJECTED }
   await store.write(async (tx) => {
-    const queued = (await tx.scan('outbox')).find((queued) => queued.id === id)
-    assert.ok(queued)
-    await applySendResponse(tx, queued, create(SendResponseSchema, fields), 1_000)
+    const row = (await tx.scan('outbox')).find((row) => row.id === id)
+    assert.ok(row)
+    await applySendResponse(tx, row, create(SendResponseSchema, fields), 1_000)
   })
 }
 
@@ -103,7 +103,7 @@ const chatRow = (id: string) => store.read((tx) => tx.get('chats', id))
 const messages = (chat: string): Promise<Message[]> =>
   store.read((tx) => tx.scan('messages', { first: [chat], last: [chat, Infinity] }))
 
-const rendered = async (chat: string): Promise<string[]> =>
+const transcript = async (chat: string): Promise<string[]> =>
   (await messages(chat)).map(({ content }) => ('text' in content ? content.text : content.type))
 
 const statuses = async (chat: string) => (await messages(chat)).map(({ status }) => status?.type)
@@ -111,7 +111,7 @@ const statuses = async (chat: string) => (await messages(chat)).map(({ status })
 test('redelivered entries are stored and counted as unread only once', async () => {
   await receive(1, text('one'), text('two'))
   await receive(2, text('two'), text('three'))
-  assert.deepEqual(await rendered(BOB), ['one', 'two', 'three'])
+  assert.deepEqual(await transcript(BOB), ['one', 'two', 'three'])
   const [chat, cursor] = await store.read(
     async (tx) => [await tx.get('chats', BOB), await getMetadata(tx, 'cursor')] as const,
   )
@@ -119,7 +119,7 @@ test('redelivered entries are stored and counted as unread only once', async () 
   assert.deepEqual(cursor, { incarnation: 1, seq: 3 })
 })
 
-test('a message from another device of the user is shown as sent and marks the chat as read', async () => {
+test("a message from the user's other device is shown as sent and marks the chat read", async () => {
   await receive(
     1,
     text('hello'),
@@ -129,7 +129,7 @@ test('a message from another device of the user is shown as sent and marks the c
   assert.equal((await store.read((tx) => tx.get('chats', BOB)))?.unread, 0)
 })
 
-test('a status never regresses after an old receipt, server data loss, or a recreated recipient account', async () => {
+test('old receipts, data loss and recreated accounts never make a status regress', async () => {
   for (const seq of [1, 2, 3]) await send(`text ${seq}`, `id ${seq}`, seq)
   await receipt({ status: Status.DELIVERED, upToSeq: 2n })
   await receipt({ status: Status.READ, upToSeq: 2n ** 33n, lost: [{ first: 2n, last: 2n ** 32n }] })
@@ -138,7 +138,7 @@ test('a status never regresses after an old receipt, server data loss, or a recr
   assert.deepEqual(await statuses(BOB), ['read', 'delivered', 'expired'])
 })
 
-test('receipts that arrive before a copy apply to it, however long their ranges are', async () => {
+test("receipts of any range size apply to another device's messages that arrive later", async () => {
   await receipt({ status: Status.EXPIRED, ranges: [{ first: 1n, last: 50_000n }] })
   await receipt({ status: Status.DELIVERED, upToSeq: 50_001n })
   const copy = (seq: bigint) =>
@@ -147,11 +147,11 @@ test('receipts that arrive before a copy apply to it, however long their ranges 
   assert.deepEqual(await statuses(BOB), ['expired', 'delivered', 'accepted'])
 })
 
-test('after missed receipts every unfinished status is queried, and a message unknown to the server stays accepted', async () => {
-  const open = Array.from({ length: 1_100 }, (_, index) => index + 1)
+test('missed receipts trigger status queries, and rejected queries keep the status', async () => {
+  const seqs = Array.from({ length: 1_100 }, (_, index) => index + 1)
   await store.write(async (tx) => {
     tx.put('chats', { id: BOB, timestampMs: 0, unread: 0 })
-    for (const seq of open) {
+    for (const seq of seqs) {
       const message = {
         chat: BOB,
         sortKey: seq,
@@ -173,7 +173,7 @@ test('after missed receipts every unfinished status is queried, and a message un
   })
   assert.deepEqual(
     (await store.read((tx) => tx.scan('outbox'))).map(({ statusOf }) => statusOf?.seq),
-    open,
+    seqs,
   )
   await respond('1')
   await receipt({ status: Status.DELIVERED, upToSeq: 1n })
@@ -189,7 +189,7 @@ test('edits, reactions and deletions apply to the message they refer to', async 
     text('', { relatesTo: relatesTo(Relation.DELETION, BOB, 2n) }),
     text('👍', { relatesTo: relatesTo(Relation.REACTION, ANN, 1n) }),
   )
-  assert.deepEqual(await rendered(BOB), ['good morning', 'deleted', 'my own'])
+  assert.deepEqual(await transcript(BOB), ['good morning', 'deleted', 'my own'])
   assert.deepEqual((await messages(BOB))[2]?.reactions, { [BOB]: '👍' })
 })
 
@@ -200,7 +200,7 @@ test('only the author can edit or delete a message', async () => {
     text('forged', { relatesTo: relatesTo(Relation.EDIT, ANN, 1n) }),
     text('', { relatesTo: relatesTo(Relation.DELETION, ANN, 1n) }),
   )
-  assert.deepEqual(await rendered(BOB), ['my own'])
+  assert.deepEqual(await transcript(BOB), ['my own'])
 })
 
 test('a reaction that arrives before the send response is not lost', async () => {
@@ -219,7 +219,7 @@ test('a rejected edit, reaction or deletion is rolled back', async () => {
     { type: 'deletion', target },
     { type: 'reaction', emoji: '👍', target },
   ]
-  const snapshot = async () => [await rendered(BOB), (await messages(BOB))[0]?.reactions ?? {}]
+  const snapshot = async () => [await transcript(BOB), (await messages(BOB))[0]?.reactions ?? {}]
   for (const draft of drafts) {
     await enqueue(draft, draft.type)
     assert.notDeepEqual(await snapshot(), [['original'], {}])
@@ -243,10 +243,10 @@ test('a rejected message is resent once, even after a double click', async () =>
 test('a message to oneself is shown once', async () => {
   await send('note', 'note', 1, ANN)
   await receive(1, text('note', { from: ANN, device: account.device }))
-  assert.deepEqual(await rendered(ANN), ['note'])
+  assert.deepEqual(await transcript(ANN), ['note'])
 })
 
-test('malformed bodies and absurd values do not block the queue', async () => {
+test('malformed bodies and out-of-range values do not block the queue', async () => {
   const malformed = [Kind.FILE, Kind.STANZA, Kind.NOTICE].map((kind) =>
     text('', { kind, body: new Uint8Array([0x0a, 0xff]) }),
   )
@@ -257,7 +257,7 @@ test('malformed bodies and absurd values do not block the queue', async () => {
     width: 2 ** 31,
     height: 1,
   })
-  const absurd = text('', {
+  const outOfRange = text('', {
     kind: Kind.FILE,
     body: toBinary(FileSchema, file),
     sentAtMs: 2n ** 63n,
@@ -265,11 +265,11 @@ test('malformed bodies and absurd values do not block the queue', async () => {
   await receive(
     1,
     ...malformed,
-    absurd,
+    outOfRange,
     text('', { body: new Uint8Array([0xff]) }),
     text('still here', { relatesTo: relatesTo(Relation.UNSPECIFIED, BOB, 1n) }),
   )
-  assert.deepEqual(await rendered(BOB), ['', '\ufffd', 'still here'])
+  assert.deepEqual(await transcript(BOB), ['', '\ufffd', 'still here'])
   const { content, timestampMs } = (await messages(BOB))[0] ?? {}
   assert.ok(content?.type === 'file')
   assert.deepEqual(
@@ -290,7 +290,7 @@ test('a read mark from another device applies here and is not sent again', async
   assert.deepEqual([chat?.unread, chat?.readUpTo], [0, chat?.lastSortKey])
 })
 
-test('account changes and undelivered members are shown', async () => {
+test('account changes and failed deliveries to group members are shown', async () => {
   await send('hi all', 'id', 1, GROUP)
   await receive(
     1,
@@ -313,7 +313,7 @@ test('account changes and undelivered members are shown', async () => {
   await assert.rejects(enqueue({ type: 'text', text: 'hello' }, 'id', SYSTEM_CHAT))
 })
 
-test('a skipped range is a gap, unless it holds own messages or was passed before', async () => {
+test("a skipped range is a gap unless it is this device's own or behind the cursor", async () => {
   const apply = (first: bigint, isOwn: boolean) => {
     const skipped = [{ first, last: first + 1n }]
     const frame = create(EntriesSchema, { incarnation: 1n, skipped, own: isOwn ? skipped : [] })
@@ -321,12 +321,12 @@ test('a skipped range is a gap, unless it holds own messages or was passed befor
   }
   await apply(1n, true)
   await apply(1n, false)
-  assert.deepEqual(await rendered(SYSTEM_CHAT), [])
+  assert.deepEqual(await transcript(SYSTEM_CHAT), [])
   await apply(3n, false)
-  assert.deepEqual(await rendered(SYSTEM_CHAT), ['gap'])
+  assert.deepEqual(await transcript(SYSTEM_CHAT), ['gap'])
 })
 
-test('a stranger creates a message request and a contact does not', async () => {
+test("a stranger's message creates a message request, but a contact's does not", async () => {
   const contact = { user: '+4915100000003', isListed: true, isSubscribed: true }
   await receive(1, notice({ case: 'contactChanged', value: { contact } }))
   await receive(2, text('hello'), text('hi', { from: contact.user }))
@@ -348,26 +348,26 @@ test('messages written in the same millisecond get distinct keys', async () => {
     await enqueueMessage(tx, account, BOB, { type: 'text', text: 'hi' }, 'b', 2_000)
     await enqueueMessage(tx, account, GROUP, { type: 'text', text: 'hi all' }, 'c', 2_000)
   })
-  const queued = await store.read((tx) => tx.scan('outbox'))
+  const rows = await store.read((tx) => tx.scan('outbox'))
   assert.deepEqual(
-    queued.map(({ id }) => id),
+    rows.map(({ id }) => id),
     ['a', 'b', 'c'],
   )
 })
 
 test('a group is one chat, with its members as authors', async () => {
   const inGroup = (seq: bigint) => ({ group: GROUP, messageRef: { incarnation: 1n, seq } })
-  const added = notice({
+  const addedNotice = notice({
     case: 'groupChanged',
     value: { group: GROUP, name: 'Friends', by: BOB, added: [ANN] },
   })
   await receive(
     1,
-    added,
+    addedNotice,
     text('welcome', inGroup(1n)),
     text('hello', { ...inGroup(2n), from: '+4915100000003' }),
   )
-  assert.deepEqual(await rendered(GROUP), ['group', 'welcome', 'hello'])
+  assert.deepEqual(await transcript(GROUP), ['group', 'welcome', 'hello'])
   const profile = await store.read((tx) => tx.get('profiles', GROUP))
   assert.equal(profile?.name, 'Friends')
 })

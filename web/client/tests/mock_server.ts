@@ -21,7 +21,7 @@ export const account = { user: 'ann', device: 1, key: new Uint8Array(32), device
 
 export const messageRef = (seq: bigint) => ({ incarnation: 1n, seq })
 
-/** Returns a queue entry from Bob whose text is its seq. */
+/** Returns a queue entry from Bob whose text is the seq. */
 export const entry = (seq: bigint) => ({
   seq,
   envelope: {
@@ -120,10 +120,10 @@ export async function signedUpStore(): Promise<Store> {
   return store
 }
 
-/** Waits for an event after which `isDone` returns true. */
+/** Waits until `isDone` returns true, checking again after each event. */
 export async function until(roost: Roost, isDone: () => unknown): Promise<void> {
-  const changes = new AsyncQueue<unknown>()
-  const unsubscribe = roost.subscribe((change) => changes.push(change))
-  while (!(await isDone())) await changes.next()
+  const events = new AsyncQueue<unknown>()
+  const unsubscribe = roost.subscribe((event) => events.push(event))
+  while (!(await isDone())) await events.next()
   unsubscribe()
 }

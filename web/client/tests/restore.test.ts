@@ -35,8 +35,13 @@ const LOST = [{ first: 1n, last: JUMP }]
 const GROUP = 'group.friends'
 
 const bytes = (text: string) => new TextEncoder().encode(text)
-const describe = ({ body, relatesTo }: Send) =>
-  `${new TextDecoder().decode(body)}${relatesTo ? ` ${Relation[relatesTo.relation]} ${(relatesTo.messageRef?.seq ?? 0n) - JUMP}` : ''}`
+
+/** Formats a message as its text, followed by its relation and its target's seq after the jump. */
+function describe({ body, relatesTo }: Send): string {
+  const text = new TextDecoder().decode(body)
+  if (!relatesTo) return text
+  return `${text} ${Relation[relatesTo.relation]} ${(relatesTo.messageRef?.seq ?? 0n) - JUMP}`
+}
 
 /** Ann's device and the server side of its session. */
 class Scenario {
@@ -47,15 +52,15 @@ class Scenario {
 
   constructor(readonly store: Store) {}
 
-  /** Closes the session and welcomes the next one, reporting restores with these ids. */
-  async connect(nowMs: bigint, ...numbers: number[]): Promise<void> {
+  /** Closes the current session and accepts the next one, reporting the given restores. */
+  async connect(nowMs: bigint, ...restoreIds: number[]): Promise<void> {
     if (this.socket) {
       this.socket.onerror?.()
       await until(this.roost, () => this.roost.connection.type === 'offline')
       this.roost.reconnect()
     }
-    const restores = numbers.map((number) => ({
-      id: BigInt(number),
+    const restores = restoreIds.map((id) => ({
+      id: BigInt(id),
       backupMs: BACKUP_MS,
       restoredMs: BACKUP_MS + 1n,
     }))
@@ -74,7 +79,7 @@ class Scenario {
   }
 
   /** Returns the messages that the device sends after processing all frames so far. */
-  async sends(): Promise<Send[]> {
+  async drainSends(): Promise<Send[]> {
     const sends: Send[] = []
     // Each round lets the device finish the work that the previous round triggered.
     for (let round = 0; round < 3; round++) {
@@ -93,11 +98,11 @@ class Scenario {
   }
 
   /** Sends a draft and accepts it at `seq`. */
-  async write(draft: Parameters<Roost['send']>[1], seq: bigint): Promise<Send> {
+  async sendAndAccept(draft: Parameters<Roost['send']>[1], seq: bigint): Promise<Send> {
     await this.roost.send(BOB, draft)
     const send = (await this.next('send')).value as Send
     this.respond(send, seq)
-    await this.sends()
+    await this.drainSends()
     return send
   }
 
@@ -130,11 +135,12 @@ class Scenario {
 
   async message(index: number) {
     return (
-      (await this.roost.getMessages(BOB, 100))[index] ?? assert.fail(`there is no message ${index}`)
+      (await this.roost.getMessages(BOB, 100))[index] ??
+      assert.fail(`message ${index} does not exist`)
     )
   }
 
-  async rendered(chat = BOB): Promise<string[]> {
+  async transcript(chat = BOB): Promise<string[]> {
     return (await this.roost.getMessages(chat, 100)).map(({ content, status }) =>
       `${getText(content) || content.type} ${status?.type ?? ''}`.trim(),
     )
@@ -150,24 +156,24 @@ function test(name: string, fn: (scenario: Scenario, test: TestContext) => Promi
   })
 }
 
-test('messages accepted since the backup are resent in order until they get a response, and keep their status', async (scenario) => {
+test('messages since the backup are resent in order and keep their status', async (scenario) => {
   await scenario.connect(BACKUP_MS - 1_000_000n)
-  await scenario.write('old', 1n)
+  await scenario.sendAndAccept('old', 1n)
   await scenario.connect(BACKUP_MS - 200_000n)
   const first = [
-    await scenario.write('margin', 2n),
-    await scenario.write('read', 3n),
-    await scenario.write('waits', 4n),
+    await scenario.sendAndAccept('margin', 2n),
+    await scenario.sendAndAccept('read', 3n),
+    await scenario.sendAndAccept('waits', 4n),
   ]
   scenario.receipt(Status.READ, { upToSeq: 3n })
   await scenario.roost.send(BOB, 'new')
-  first.push(...(await scenario.sends()))
+  first.push(...(await scenario.drainSends()))
   let resent: Send[] = []
   for (let session = 0; session < 2; session++) {
     await scenario.connect(BACKUP_MS + 10n, 7)
     scenario.socket.emit({ case: 'receipts', value: { missedUpTo: JUMP } })
     scenario.receipt(Status.DELIVERED, { upToSeq: JUMP, lost: LOST })
-    resent = await scenario.sends()
+    resent = await scenario.drainSends()
     assert.deepEqual(
       resent.map((send) => [describe(send), send.id, send.sentAtMs]),
       first.map((send) => [describe(send), send.id, send.sentAtMs]),
@@ -177,8 +183,8 @@ test('messages accepted since the backup are resent in order until they get a re
     scenario.respond(send, index === 0 ? 2n : JUMP + BigInt(index))
   scenario.receipt(Status.DELIVERED, { upToSeq: JUMP + 1n, lost: LOST })
   scenario.receipt(Status.EXPIRED, { ranges: [{ first: 4n, last: 4n }] })
-  await scenario.sends()
-  assert.deepEqual(await scenario.rendered(), [
+  await scenario.drainSends()
+  assert.deepEqual(await scenario.transcript(), [
     'old read',
     'margin read',
     'read read',
@@ -186,29 +192,29 @@ test('messages accepted since the backup are resent in order until they get a re
     'new accepted',
   ])
   await scenario.connect(BACKUP_MS + 20n, 7)
-  assert.deepEqual(await scenario.sends(), [])
+  assert.deepEqual(await scenario.drainSends(), [])
   await scenario.connect(BACKUP_MS + 30n, 7, 9)
-  assert.deepEqual((await scenario.sends()).map(describe), ['margin', 'read', 'waits', 'new'])
+  assert.deepEqual((await scenario.drainSends()).map(describe), ['margin', 'read', 'waits', 'new'])
 })
 
-test('after a second restore with lower seqs, entries arrive and old watermarks cover no new message', async (scenario) => {
+test('a second restore with lower seqs resets the cursor and watermarks', async (scenario) => {
   const [first, second] = [8n * JUMP, 4n * JUMP]
   await scenario.push(1n, 'shared')
   await scenario.connect(BACKUP_MS + 10n, 1)
   await scenario.push(first, 'first history')
   await scenario.roost.send(BOB, 'delivered')
-  for (const send of await scenario.sends()) scenario.respond(send, first)
+  for (const send of await scenario.drainSends()) scenario.respond(send, first)
   scenario.receipt(Status.DELIVERED, { upToSeq: first })
-  await scenario.sends()
+  await scenario.drainSends()
 
   scenario.rewindTo = messageRef(1n)
   await scenario.connect(BACKUP_MS + 20n, 2)
-  for (const send of await scenario.sends()) scenario.respond(send, second)
+  for (const send of await scenario.drainSends()) scenario.respond(send, second)
   await scenario.push(second, 'second history')
   await scenario.roost.send(BOB, 'new')
-  for (const send of await scenario.sends()) scenario.respond(send, second + 1n)
-  await scenario.sends()
-  assert.deepEqual(await scenario.rendered(), [
+  for (const send of await scenario.drainSends()) scenario.respond(send, second + 1n)
+  await scenario.drainSends()
+  assert.deepEqual(await scenario.transcript(), [
     'shared',
     'first history',
     'delivered delivered',
@@ -222,41 +228,50 @@ test('after a second restore with lower seqs, entries arrive and old watermarks 
   ])
 })
 
-test('a resent group message names the last removal before it, and expires if that is undone', async (scenario) => {
+test('a group message expires if the restore undid a member removal', async (scenario) => {
   await scenario.roost.send(GROUP, 'secret')
   const { id, to } = (await scenario.next('send')).value as Send
   scenario.socket.emit({
     case: 'send',
     value: { id, to, status: Status.ACCEPTED, messageRef: messageRef(9n), lastRemovalSeq: 8n },
   })
-  await scenario.sends()
+  await scenario.drainSends()
   await scenario.connect(BACKUP_MS + 10n, 1)
   assert.deepEqual(
-    (await scenario.sends()).map(({ lastRemoval }) => lastRemoval?.seq),
+    (await scenario.drainSends()).map(({ lastRemoval }) => lastRemoval?.seq),
     [8n],
   )
   scenario.socket.emit({
     case: 'send',
     value: { id, to, status: Status.REJECTED, error: { code: Code.FORBIDDEN } },
   })
-  await scenario.sends()
-  assert.deepEqual(await scenario.rendered(GROUP), ['secret expired'])
+  await scenario.drainSends()
+  assert.deepEqual(await scenario.transcript(GROUP), ['secret expired'])
 })
 
-test('references wait for the new refs, and edited or deleted text is never resent', async (scenario) => {
-  for (const [index, text] of ['misspelt', 'secret', 'removed'].entries())
-    await scenario.write(text, BigInt(index + 1))
-  await scenario.write({ type: 'edit', text: 'edited', target: await scenario.message(0) }, 4n)
-  await scenario.write({ type: 'edit', text: 'top secret', target: await scenario.message(1) }, 5n)
-  await scenario.write({ type: 'deletion', target: await scenario.message(1) }, 6n)
-  await scenario.write({ type: 'reaction', emoji: '👍', target: await scenario.message(0) }, 7n)
+test('references use the new refs, and replaced text is never resent', async (scenario) => {
+  for (const [index, text] of ['misspelled', 'secret', 'removed'].entries())
+    await scenario.sendAndAccept(text, BigInt(index + 1))
+  await scenario.sendAndAccept(
+    { type: 'edit', text: 'edited', target: await scenario.message(0) },
+    4n,
+  )
+  await scenario.sendAndAccept(
+    { type: 'edit', text: 'top secret', target: await scenario.message(1) },
+    5n,
+  )
+  await scenario.sendAndAccept({ type: 'deletion', target: await scenario.message(1) }, 6n)
+  await scenario.sendAndAccept(
+    { type: 'reaction', emoji: '👍', target: await scenario.message(0) },
+    7n,
+  )
   await scenario.roost.deleteLocally(await scenario.message(2))
   await scenario.roost.send(BOB, { type: 'text', text: 'new', replyTo: await scenario.message(0) })
   await scenario.connect(BACKUP_MS + 10n, 1)
-  const messages = await scenario.sends()
+  const messages = await scenario.drainSends()
   assert.deepEqual(messages.map(describe), ['edited', ''])
   for (const [index, send] of messages.entries()) scenario.respond(send, JUMP + BigInt(index + 1))
-  assert.deepEqual((await scenario.sends()).map(describe), [
+  assert.deepEqual((await scenario.drainSends()).map(describe), [
     'edited EDIT 1',
     ' DELETION 2',
     '👍 REACTION 1',
@@ -264,12 +279,12 @@ test('references wait for the new refs, and edited or deleted text is never rese
   ])
 })
 
-test('a message that the restored server rejects expires, unless it was delivered or is in the backup', async (scenario) => {
-  for (const [index, text] of ['delivered', 'kept', 'too old', 'no room'].entries())
-    await scenario.write(text, BigInt(index + 1))
+test('a rejected resend expires unless it was delivered or backed up', async (scenario) => {
+  for (const [index, text] of ['delivered', 'kept', 'too old', 'queue full'].entries())
+    await scenario.sendAndAccept(text, BigInt(index + 1))
   scenario.receipt(Status.DELIVERED, { upToSeq: 1n })
   await scenario.connect(BACKUP_MS + 10n, 1)
-  for (const [index, { id, to }] of (await scenario.sends()).entries()) {
+  for (const [index, { id, to }] of (await scenario.drainSends()).entries()) {
     scenario.socket.emit({
       case: 'send',
       value: {
@@ -280,26 +295,26 @@ test('a message that the restored server rejects expires, unless it was delivere
       },
     })
   }
-  for (const send of await scenario.sends())
+  for (const send of await scenario.drainSends())
     scenario.respond(
       send,
       send.statusOf?.seq ?? 0n,
       send.statusOf?.seq === 2n ? Status.ACCEPTED : Status.EXPIRED,
     )
-  await scenario.sends()
-  assert.deepEqual(await scenario.rendered(), [
+  await scenario.drainSends()
+  assert.deepEqual(await scenario.transcript(), [
     'delivered delivered',
     'kept accepted',
     'too old expired',
-    'no room expired',
+    'queue full expired',
   ])
 })
 
 test('nothing is resent or retained after the dedup window', async (scenario) => {
-  await scenario.write('sent', 1n)
+  await scenario.sendAndAccept('sent', 1n)
   await scenario.push(1n, 'received')
   await scenario.connect(BACKUP_MS + 2n * WINDOW_MS, 1)
-  assert.deepEqual(await scenario.sends(), [])
+  assert.deepEqual(await scenario.drainSends(), [])
   assert.deepEqual(
     await scenario.store.read(async (tx) => [await tx.scan('accepted'), await tx.scan('dedup')]),
     [[], []],
@@ -310,7 +325,7 @@ for (const [outcome, file] of [
   ['succeeds', 'file2'],
   ['fails', 'file1'],
 ]) {
-  test(`a file is uploaded again, and later messages wait until that ${outcome}`, async (scenario, test) => {
+  test(`later messages wait until a re-upload ${outcome}`, async (scenario, test) => {
     let uploads = 0
     let finish = () => {}
     const finished = new Promise<void>((resolve) => (finish = resolve))
@@ -322,13 +337,13 @@ for (const [outcome, file] of [
         headers: { location: `/media/ann/file${uploads}`, 'upload-offset': '4' },
       })
     })
-    const first = await scenario.write(
+    const first = await scenario.sendAndAccept(
       { type: 'file', name: 'lake', content: new Blob(['lake']) },
       1n,
     )
-    await scenario.write('behind', 2n)
+    await scenario.sendAndAccept('later', 2n)
     await scenario.connect(BACKUP_MS + 10n, 1)
-    assert.deepEqual(await scenario.sends(), [])
+    assert.deepEqual(await scenario.drainSends(), [])
     finish()
     const [resent, following] = [
       (await scenario.next('send')).value as Send,
@@ -336,9 +351,9 @@ for (const [outcome, file] of [
     ]
     assert.deepEqual(
       [resent.id, resent.sentAtMs, fromBinary(FileSchema, resent.body).id, describe(following)],
-      [first.id, first.sentAtMs, file, 'behind'],
+      [first.id, first.sentAtMs, file, 'later'],
     )
-    assert.deepEqual(await scenario.rendered(), ['lake accepted', 'behind accepted'])
+    assert.deepEqual(await scenario.transcript(), ['lake accepted', 'later accepted'])
   })
 }
 
@@ -360,7 +375,7 @@ test('a redelivered message is shown once, and both of its refs resolve', async 
   })
   await scenario.push(JUMP + 7n, 'one', { device: 2 })
   await scenario.push(JUMP + 8n, 'one', { sentAtMs: BACKUP_MS + WINDOW_MS })
-  assert.deepEqual(await scenario.rendered(), ['edited', 'deleted', 'lost', 'one', 'one'])
+  assert.deepEqual(await scenario.transcript(), ['edited', 'deleted', 'lost', 'one', 'one'])
   const { reactions, messageRef: current, queuePosition } = await scenario.message(0)
   assert.equal(queuePosition?.seq, Number(JUMP + 1n))
   assert.deepEqual(
@@ -370,24 +385,24 @@ test('a redelivered message is shown once, and both of its refs resolve', async 
 })
 
 test('the read mark is resent for both the old and the new ref', async (scenario) => {
-  const marked = async () => {
+  const confirmReadMark = async () => {
     const { value } = await scenario.next('read')
     assert.ok(value && 'upTo' in value)
     scenario.socket.emit({ case: 'read', value: { from: GROUP, upTo: value.upTo } })
-    await scenario.sends()
+    await scenario.drainSends()
     return [value.upTo?.seq, value.messageRef?.seq]
   }
   await scenario.push(1n, 'one', { group: GROUP, messageRef: messageRef(5n) })
   await scenario.roost.updateChat(GROUP, { isMessageRequest: false })
   await scenario.roost.markRead(GROUP)
-  assert.deepEqual(await marked(), [1n, 5n])
+  assert.deepEqual(await confirmReadMark(), [1n, 5n])
   await scenario.connect(BACKUP_MS + 10n, 1)
-  await scenario.sends()
+  await scenario.drainSends()
   scenario.socket.emit({ case: 'ack', value: { cursor: messageRef(1n) } })
-  assert.deepEqual(await marked(), [1n, 5n])
+  assert.deepEqual(await confirmReadMark(), [1n, 5n])
   await scenario.push(JUMP + 1n, 'one', { group: GROUP, messageRef: messageRef(JUMP + 5n) })
-  assert.deepEqual(await marked(), [JUMP + 1n, JUMP + 5n])
-  assert.deepEqual(await scenario.rendered(GROUP), ['one'])
+  assert.deepEqual(await confirmReadMark(), [JUMP + 1n, JUMP + 5n])
+  assert.deepEqual(await scenario.transcript(GROUP), ['one'])
 })
 
 test('a redelivered copy gets the status of its new ref', async (scenario) => {
@@ -402,10 +417,10 @@ test('a redelivered copy gets the status of its new ref', async (scenario) => {
   await scenario.push(JUMP + 1n, 'one', copy(JUMP + 1n))
   scenario.receipt(Status.DELIVERED, { upToSeq: JUMP + 1n, lost: LOST })
   await scenario.push(JUMP + 2n, 'two', copy(JUMP + 2n))
-  assert.deepEqual(await scenario.rendered(), ['one delivered', 'two accepted'])
+  assert.deepEqual(await scenario.transcript(), ['one delivered', 'two accepted'])
 })
 
-test('an image whose file was lost is downloaded when its message is redelivered', async (scenario, test) => {
+test('a lost image is downloaded when its message is redelivered', async (scenario, test) => {
   test.mock.method(globalThis, 'fetch', async (url: string) =>
     url.includes('/new')
       ? new Response('lake')
@@ -423,15 +438,15 @@ test('an image whose file was lost is downloaded when its message is redelivered
   await until(scenario.roost, async () => (await file())?.isExpired)
   await scenario.push(JUMP + 1n, 'lake', image('new'))
   await until(scenario.roost, async () => (await file())?.isDownloaded)
-  assert.deepEqual([await scenario.rendered(), (await file())?.isExpired], [['file'], undefined])
+  assert.deepEqual([await scenario.transcript(), (await file())?.isExpired], [['file'], undefined])
 })
 
-test('a seq jump is reported as a rollback and hides no other gap', async (scenario) => {
+test('a seq jump is reported as a rollback and does not hide other gaps', async (scenario) => {
   scenario.socket.emit({
     case: 'entries',
     value: { incarnation: 1n, skipped: [...LOST, { first: JUMP + 1n, last: JUMP + 2n }] },
   })
-  await scenario.sends()
+  await scenario.drainSends()
   assert.deepEqual(
     (await scenario.roost.getMessages(SYSTEM_CHAT, 9)).map(
       ({ content }) => content.type === 'gap' && content.isRollback,

@@ -4,8 +4,8 @@ import { ServerError, withRetries } from '../src/accounts.js'
 import { Code } from '../src/gen/roost/v1/messaging_pb.js'
 
 /**
- * Returns the number of attempts of a call that is rejected `rejections` times, and whether it
- * succeeds.
+ * Runs a call that is rejected `rejections` times. Returns the number of attempts and whether the
+ * call succeeded.
  */
 async function attempts(
   code: Code,
@@ -20,19 +20,23 @@ async function attempts(
   return [count, result.status === 'fulfilled']
 }
 
-test('a call waits for the short delays of rate limits', async (t) => {
+test('a rate-limited call is retried if the suggested delay is short', async (t) => {
   t.mock.method(globalThis, 'setTimeout', (wake: () => void) => wake())
   assert.deepEqual(await attempts(Code.OVERLOADED, 250, 3), [4, true])
   assert.deepEqual(await attempts(Code.TOO_MANY_REQUESTS, 10_000, 3), [4, true])
   assert.deepEqual(
     await attempts(Code.TOO_MANY_REQUESTS, 10_000, 100),
     [7, false],
-    'a minute in total',
+    'retries stop after a total delay of one minute',
   )
   assert.deepEqual(
     await attempts(Code.TOO_MANY_REQUESTS, 60_000, 1),
     [1, false],
-    'the user should see a long delay',
+    'a long delay is reported to the caller',
   )
-  assert.deepEqual(await attempts(Code.LOCKED, 1_000, 1), [1, false], 'not a rate limit')
+  assert.deepEqual(
+    await attempts(Code.LOCKED, 1_000, 1),
+    [1, false],
+    'other errors are not retried',
+  )
 })

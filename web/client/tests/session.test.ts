@@ -78,16 +78,19 @@ test('after a retryable rejection, all messages are resent in order with a new p
   assert.deepEqual(ids(session.handleTimer(NOW + 250)), ['m2@2:1', 'm3@2:2', 'm4@2:3'])
 })
 
-test('the send time is stored before a message is sent, and later messages wait for that', () => {
+test('the send time is stored before a message is sent, and later messages wait their turn', () => {
   const session = openSession()
-  const { sentAtMs: _, ...fresh } = message(1)
-  const effects = session.send([fresh], NOW + 10)
+  const { sentAtMs: _, ...newMessage } = message(1)
+  const effects = session.send([newMessage], NOW + 10)
   assert.deepEqual(ids(effects), [])
-  const stamp = effects.find((effect) => effect.type === 'stamp')
-  assert.ok(stamp)
-  assert.equal(stamp.messages[0]?.sentAtMs, 7_010)
+  const storeEffect = effects.find((effect) => effect.type === 'store-send-times')
+  assert.ok(storeEffect)
+  assert.equal(storeEffect.messages[0]?.sentAtMs, 7_010)
   assert.deepEqual(ids(session.send([message(2)], NOW + 10)), [])
-  assert.deepEqual(ids(session.stamped(BOB, stamp.messages, NOW + 10)), ['m1@1:1', 'm2@1:2'])
+  assert.deepEqual(ids(session.handleSendTimesStored(BOB, storeEffect.messages, NOW + 10)), [
+    'm1@1:1',
+    'm2@1:2',
+  ])
 })
 
 test('an unavailable recipient does not block others', () => {
@@ -97,7 +100,7 @@ test('an unavailable recipient does not block others', () => {
   assert.deepEqual(ids(session.send([message(2, 'carol')], NOW)), ['m2@3:1'])
 })
 
-test('an elapsed backoff sets no timer, even if messages are still queued', () => {
+test('an elapsed backoff does not set a timer, even if messages are still queued', () => {
   const session = openSession({ conversationInFlightMax: 1 })
   session.send([message(1), message(2)], NOW)
   respond(session, 'm1', Code.OVERLOADED)
@@ -105,7 +108,7 @@ test('an elapsed backoff sets no timer, even if messages are still queued', () =
   assert.equal(session.nextTimerAtMs(), NOW + 20_000)
 })
 
-test('an idle connection is pinged once and closed without a pong', () => {
+test('an idle connection is pinged once, and closed if the pong does not arrive', () => {
   const session = openSession()
   assert.equal(session.nextTimerAtMs(), NOW + 20_000)
   const [ping] = session.handleTimer(NOW + 20_000)

@@ -36,7 +36,7 @@ const stores: Record<string, (name: string) => Promise<Store>> = {
   SQLite: async (name) => openSqlite(join(directory, name)),
 }
 
-test('only a contact or a service makes a name ambiguous', async () => {
+test('only a contact or service account makes a name ambiguous', async () => {
   const store = await openIndexedDb('names')
   const profiles = await store.write(async (tx) => {
     tx.put('profiles', { id: '+1', name: 'Anna', fetchedAtMs: 0, isContact: true })
@@ -47,14 +47,14 @@ test('only a contact or a service makes a name ambiguous', async () => {
     return tx.scan('profiles')
   })
   assert.deepEqual(
-    profiles.filter((item) => item.isNameAmbiguous).map(({ id }) => id),
+    profiles.filter((profile) => profile.isNameAmbiguous).map(({ id }) => id),
     ['+2', '+3', '+4'],
   )
 })
 
 for (const [kind, open] of Object.entries(stores)) {
   test(`${kind}: rows are found by their keys, in order`, async () => {
-    const store = await open('sortKey')
+    const store = await open('order')
     await store.write(async (tx) => {
       for (const sortKey of [3, 1, 20, 2]) tx.put('messages', message('b', sortKey))
       tx.put('messages', message('a', 9))
@@ -67,24 +67,24 @@ for (const [kind, open] of Object.entries(stores)) {
       'b20',
     ])
     assert.deepEqual(await sortKeys(store, { last: ['b'] }), ['a9'])
-    const back = { first: ['b'], last: ['b', 19], reverse: true, limit: 2 }
-    assert.deepEqual(await sortKeys(store, back), ['b3', 'b2'])
-    const rest = await store.write(async (tx) => {
+    const reverseRange = { first: ['b'], last: ['b', 19], reverse: true, limit: 2 }
+    assert.deepEqual(await sortKeys(store, reverseRange), ['b3', 'b2'])
+    const remainingRows = await store.write(async (tx) => {
       for (const sortKey of [1, 2]) tx.delete('messages', ['b', sortKey])
       return tx.scan('messages', { first: ['b'], last: ['b', 3], limit: 1 })
     })
-    assert.deepEqual(rest, [message('b', 3)])
+    assert.deepEqual(remainingRows, [message('b', 3)])
     store.close()
   })
 
   test(`${kind}: a failed transaction changes nothing`, async () => {
     const store = await open('atomic')
-    const failing = store.write(async (tx) => {
+    const failingWrite = store.write(async (tx) => {
       tx.put('messages', message('a', 1))
       assert.equal((await tx.get('messages', ['a', 1]))?.sortKey, 1)
-      throw new Error('no')
+      throw new Error('injected failure')
     })
-    await assert.rejects(failing, /no/)
+    await assert.rejects(failingWrite, /injected failure/)
     assert.deepEqual(await sortKeys(store, {}), [])
     store.close()
   })
@@ -113,14 +113,16 @@ test('SQLite: the file is private, and only one process can open it', async () =
   const store = openSqlite(path)
   assert.equal((await stat(path)).mode & 0o777, 0o600)
   assert.throws(() => openSqlite(path), /in use by another process/)
-  const read = `new (require('node:sqlite').DatabaseSync)(process.argv[1]).exec('SELECT * FROM chats')`
-  assert.match(spawnSync(process.execPath, ['-e', read, path]).stderr.toString(), /locked/)
+  const script = `
+    const { DatabaseSync } = require('node:sqlite')
+    new DatabaseSync(process.argv[1]).exec('SELECT * FROM chats')`
+  assert.match(spawnSync(process.execPath, ['-e', script, path]).stderr.toString(), /locked/)
   store.close()
   await writeFile(path, 'something else'.repeat(100))
   assert.throws(() => openSqlite(path), /cannot open/)
 })
 
-test('SQLite: a deleted row leaves neither its content nor its size in any file', async () => {
+test('SQLite: deleting a row erases its content and shrinks the file', async () => {
   const store = openSqlite(join(directory, 'deletion'))
   await store.write(async (tx) =>
     tx.put('files', { chat: 'a', sortKey: 1, bytes: Buffer.from('secret'.repeat(1e6)) }),

@@ -23,11 +23,11 @@ export function ChatList(props: {
   const { current, isArchive, typing } = props
   const [query, setQuery] = useState('')
   const chats = useChats()
-  const visible =
+  const visibleChats =
     chats?.filter((chat) => chat.lastSortKey !== undefined || chat.draft || isGroup(chat.id)) ?? []
-  const archived = visible.filter((chat) => chat.isArchived)
-  const archivedUnread = archived.reduce((sum, { unread }) => sum + unread, 0)
-  const listed = isArchive ? archived : visible.filter((chat) => !chat.isArchived)
+  const archivedChats = visibleChats.filter((chat) => chat.isArchived)
+  const archivedUnread = archivedChats.reduce((sum, { unread }) => sum + unread, 0)
+  const listedChats = isArchive ? archivedChats : visibleChats.filter((chat) => !chat.isArchived)
   return (
     <>
       <header>
@@ -51,8 +51,8 @@ export function ChatList(props: {
       </label>
       <Banners />
       {query.trim() ? (
-        <SearchResults query={query.trim()} chats={visible} current={current} />
-      ) : chats && visible.length === 0 ? (
+        <SearchResults query={query.trim()} chats={visibleChats} current={current} />
+      ) : chats && visibleChats.length === 0 ? (
         <EmptyChatList />
       ) : (
         <ul className="chat-list" onKeyDown={arrowKeyNavigation('.chat-item')}>
@@ -65,7 +65,7 @@ export function ChatList(props: {
               </a>
             </li>
           )}
-          {listed.map((chat) => (
+          {listedChats.map((chat) => (
             <ChatListItem
               key={chat.id}
               chat={chat}
@@ -73,7 +73,7 @@ export function ChatList(props: {
               typing={typing.get(chat.id)}
             />
           ))}
-          {!isArchive && archived.length > 0 && (
+          {!isArchive && archivedChats.length > 0 && (
             <li>
               <a className="chat-item archive-link" href="#archive">
                 <Icon name="archive" />
@@ -81,10 +81,10 @@ export function ChatList(props: {
                 {archivedUnread > 0 ? (
                   <UnreadBadge
                     count={archivedUnread}
-                    isMuted={archived.every(({ unread, isMuted }) => isMuted || !unread)}
+                    isMuted={archivedChats.every(({ unread, isMuted }) => isMuted || !unread)}
                   />
                 ) : (
-                  <span className="numeric">{archived.length}</span>
+                  <span className="numeric">{archivedChats.length}</span>
                 )}
               </a>
             </li>
@@ -238,7 +238,7 @@ function MessageResult({ message, query }: { message: MessageView; query: string
   const chat = useChat(message.chat)
   const text = getText(message.content)
   const [start, end] = findMatch(text, query)
-  const from = Math.max(0, start - 20)
+  const snippetStart = Math.max(0, start - 20)
   return (
     <li>
       <a className="chat-item" href={searchResultPath(message.chat, message.sortKey, [start, end])}>
@@ -249,8 +249,8 @@ function MessageResult({ message, query }: { message: MessageView; query: string
         <time>{formatListTime(message.timestampMs)}</time>
         <span className="preview">
           <span className="truncate" dir="auto">
-            {from > 0 && '…'}
-            {text.slice(from, start)}
+            {snippetStart > 0 && '…'}
+            {text.slice(snippetStart, start)}
             {end > 0 && <mark>{text.slice(start, end)}</mark>}
             {excerpt(text.slice(end))}
           </span>
@@ -261,8 +261,8 @@ function MessageResult({ message, query }: { message: MessageView; query: string
 }
 
 /**
- * Returns the start and end offsets of the query, or else of one of its words. The range is empty if
- * the text matches only when accents are ignored.
+ * Returns the start and end offsets of the query in `text`, falling back to any one word of the
+ * query. The range is empty if the text matches only when accents are ignored.
  */
 function findMatch(text: string, query: string): [number, number] {
   const lowercase = text.toLocaleLowerCase()

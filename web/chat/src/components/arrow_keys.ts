@@ -1,8 +1,8 @@
 import type { KeyboardEvent } from 'react'
 
 /**
- * Returns a key handler that moves focus through a list with the arrow keys. Navigation starts at
- * the last row.
+ * Returns a key handler that moves focus through a list with the arrow keys. If focus is not in a
+ * row yet, it moves to the last row.
  */
 export const arrowKeyNavigation =
   (selector: string) =>

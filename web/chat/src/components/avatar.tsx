@@ -25,7 +25,10 @@ export function hueFor(id: string): number {
   return (hash * 137) % 360
 }
 
-/** An avatar. The service account badge extends beyond the image, so users cannot fake it. */
+/**
+ * An avatar. The service account badge extends beyond the image, so users cannot fake it with a
+ * custom photo.
+ */
 export function Avatar({
   id,
   profile,
@@ -90,9 +93,9 @@ export function StatusTick({ status }: { status: DeliveryStatus | undefined }): 
 /** Whether a chat's name or phone number matches a search query. */
 export function matchesQuery(chat: ChatView, query: string): boolean {
   const digits = query.replace(/\D/g, '').replace(/^0+/, '')
-  const isNumber = digits.length > 2 && !/\p{L}/u.test(query) && chat.id.includes(digits)
+  const matchesNumber = digits.length > 2 && !/\p{L}/u.test(query) && chat.id.includes(digits)
   return (
-    isNumber ||
+    matchesNumber ||
     displayName(chat.id, chat.profile).toLocaleLowerCase().includes(query.toLocaleLowerCase())
   )
 }

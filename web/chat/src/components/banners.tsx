@@ -43,7 +43,7 @@ function OfflineBanner(): ReactNode {
     const timer = setTimeout(() => setVisible(true), OFFLINE_BANNER_DELAY_MS)
     return () => clearTimeout(timer)
   }, [])
-  const pendingCount = useQuery('waiting', (roost) => roost.pendingCount()) ?? 0
+  const pendingCount = useQuery('pendingCount', (roost) => roost.pendingCount()) ?? 0
   return (
     isVisible && (
       <Banner icon="offline" title={strings.offline} text={strings.offlineHint(pendingCount)} />

@@ -126,10 +126,10 @@ export function NameForm(props: {
 }): ReactNode {
   const { label, name, isBusy, onSave } = props
   const [editedName, setEditedName] = useState<string>()
-  const trimmed = (editedName ?? name).trim()
+  const trimmedName = (editedName ?? name).trim()
   const save = (event: FormEvent): void => {
     event.preventDefault()
-    onSave(trimmed)
+    onSave(trimmedName)
   }
   return (
     <form className="name-form" onSubmit={save}>
@@ -139,7 +139,11 @@ export function NameForm(props: {
         onChange={setEditedName}
         input={{ maxLength: 60, dir: 'auto' }}
       />
-      <button type="submit" className="button" disabled={isBusy || !trimmed || trimmed === name}>
+      <button
+        type="submit"
+        className="button"
+        disabled={isBusy || !trimmedName || trimmedName === name}
+      >
         {strings.save}
       </button>
     </form>

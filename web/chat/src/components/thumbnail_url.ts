@@ -1,8 +1,8 @@
 import { useEffect, useState } from 'react'
 
 /**
- * Returns an object URL for a thumbnail or avatar. The URL is stable across store reads, so the
- * image does not flicker.
+ * Returns an object URL for a thumbnail or avatar. The URL stays the same when the same bytes are
+ * read from the store again, so the image does not flicker.
  *
  * The MIME type is fixed, and browsers sniff the real image format. With a sender-controlled type,
  * the URL could serve the sender's HTML from this origin.

@@ -1,4 +1,7 @@
-/** The attachment tray: files waiting above the composer, whose text becomes their caption. */
+/**
+ * The attachment tray: selected files, shown above the composer until they are sent. The composer's
+ * text becomes the caption.
+ */
 
 import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
 import { isImage, mayContainLocation, type PreparedImage, prepareImage } from 'roost-client'
@@ -8,28 +11,31 @@ import { useRoost } from '../hooks'
 import { formatBytes, strings } from '../i18n'
 import { fileTypeLabel } from './file_message'
 
-/** A selected file and the promise of its prepared content. */
+/** A selected file and a promise for its prepared content. */
 export interface PendingAttachment {
   key: number
   name: string
   bytes: number
   /**
-   * Whether the file was submitted and is being stored. Storing continues after the composer
-   * unmounts, and the next composer must not send the file again.
+   * Whether the file was submitted and is being stored. The write continues after the composer
+   * unmounts, so this flag keeps a newly mounted composer from sending the file again.
    */
   isSending?: boolean
-  /** `mayHaveLocation`: the file is sent with metadata that may include GPS coordinates. */
+  /**
+   * The prepared content. `mayHaveLocation` is true if the file is sent with metadata that may
+   * include GPS coordinates.
+   */
   ready: Promise<Partial<PreparedImage> & { content: Blob; mayHaveLocation: boolean }>
 }
 
 let nextKey = 0
 
-/** Images are re-encoded while the user types a caption. */
+/** Starts preparing a file, so that an image is re-encoded while the user types a caption. */
 function prepareAttachment(file: File): PendingAttachment {
   const mayHaveLocation = mayContainLocation(file)
   // An image that this browser cannot decode is sent as a plain file, so the recipient also sees it
   // as a file.
-  const asFile = {
+  const plainFile = {
     content: isImage({ mimeType: file.type }) ? file.slice() : file,
     mayHaveLocation,
   }
@@ -37,7 +43,7 @@ function prepareAttachment(file: File): PendingAttachment {
     ? prepareImage(file).catch(() => undefined)
     : Promise.resolve(undefined)
   const ready = image.then((image) =>
-    image ? { ...image, mayHaveLocation: mayHaveLocation && image.isOriginal } : asFile,
+    image ? { ...image, mayHaveLocation: mayHaveLocation && image.isOriginal } : plainFile,
   )
   return { key: nextKey++, name: file.name, bytes: file.size, ready }
 }
@@ -45,14 +51,14 @@ function prepareAttachment(file: File): PendingAttachment {
 export interface Attachments {
   files: PendingAttachment[]
   /** Whether the last selection included a directory or an empty file, which cannot be sent. */
-  hasSkipped: boolean
+  hasSkippedFiles: boolean
   add: (files: Iterable<File>) => void
   remove: (files: PendingAttachment[]) => void
   setSending: (files: PendingAttachment[], isSending: boolean) => void
 }
 
 /** Unsent files by user and chat. They are kept while the user switches chats. */
-const unsent = new Map<string, PendingAttachment[]>()
+const unsentFiles = new Map<string, PendingAttachment[]>()
 const listeners = new Set<() => void>()
 
 function subscribe(listener: () => void): () => void {
@@ -62,35 +68,35 @@ function subscribe(listener: () => void): () => void {
 
 export function useAttachments(chat: string): Attachments {
   const key = `${useRoost().account?.user} ${chat}`
-  const files = useSyncExternalStore(subscribe, () => unsent.get(key)) ?? NONE
-  const [hasSkipped, setSkipped] = useState(false)
+  const files = useSyncExternalStore(subscribe, () => unsentFiles.get(key)) ?? NO_FILES
+  const [hasSkippedFiles, setSkippedFiles] = useState(false)
   const update = (transform: (files: PendingAttachment[]) => PendingAttachment[]): void => {
-    unsent.set(key, transform(unsent.get(key) ?? []))
+    unsentFiles.set(key, transform(unsentFiles.get(key) ?? []))
     for (const listener of listeners) listener()
   }
-  const add = (selected: Iterable<File>): void => {
-    const all = [...selected]
-    setSkipped(all.some(({ size }) => size === 0))
+  const add = (selection: Iterable<File>): void => {
+    const selectedFiles = [...selection]
+    setSkippedFiles(selectedFiles.some(({ size }) => size === 0))
     update((previous) => [
       ...previous,
-      ...all.filter(({ size }) => size > 0).map(prepareAttachment),
+      ...selectedFiles.filter(({ size }) => size > 0).map(prepareAttachment),
     ])
   }
-  const remove = (removed: PendingAttachment[]): void => {
-    setSkipped(false)
-    update((previous) => previous.filter((file) => !includes(removed, file)))
+  const remove = (removedFiles: PendingAttachment[]): void => {
+    setSkippedFiles(false)
+    update((previous) => previous.filter((file) => !includes(removedFiles, file)))
   }
-  const setSending = (changed: PendingAttachment[], isSending: boolean): void =>
+  const setSending = (changedFiles: PendingAttachment[], isSending: boolean): void =>
     update((previous) =>
-      previous.map((file) => (includes(changed, file) ? { ...file, isSending } : file)),
+      previous.map((file) => (includes(changedFiles, file) ? { ...file, isSending } : file)),
     )
-  return { files, hasSkipped, add, remove, setSending }
+  return { files, hasSkippedFiles, add, remove, setSending }
 }
 
 const includes = (files: PendingAttachment[], file: PendingAttachment): boolean =>
   files.some(({ key }) => key === file.key)
 
-const NONE: PendingAttachment[] = []
+const NO_FILES: PendingAttachment[] = []
 
 export function AttachmentTray({ files, remove }: Attachments): ReactNode {
   const [mayHaveLocation, setMayHaveLocation] = useState(false)

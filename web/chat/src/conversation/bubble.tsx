@@ -25,7 +25,8 @@ import { MessageMenu } from './message_menu'
 import { MessageText } from './message_text'
 
 /**
- * Delay before an unsent message is drawn as an outline. Without it, every message would flicker.
+ * Delay before an unsent message is drawn as an outline. Without the delay, every message would
+ * flash as an outline before the server accepts it.
  */
 const PENDING_STYLE_DELAY_MS = 1_000
 const LONG_PRESS_MS = 450
@@ -34,7 +35,7 @@ export function Bubble(props: {
   message: MessageView
   name: string
   showAuthor: boolean
-  /** Whether the message was written before the day that it is listed under. */
+  /** Whether the message was written on an earlier day than the day separator above it. */
   isFromEarlierDay: boolean
   /** Whether the user navigated to this message. */
   isHighlighted: boolean

@@ -24,10 +24,10 @@ import type { ComposerMode } from './composer_mode'
 import { useDraft } from './draft'
 import { EmojiButton } from './emoji_picker'
 
-/** Time after the last keystroke at which the typing indicator stops. */
+/** Idle time after the last keystroke before the typing indicator stops. */
 const TYPING_IDLE_MS = 5_000
 
-/** The content of one submit. */
+/** The text and files that the user submitted together. */
 interface Submission {
   text: string
   files: PendingAttachment[]
@@ -134,10 +134,10 @@ export function Composer(props: {
   const insertEmoji = (emoji: string): void => {
     const { selectionStart = text.length, selectionEnd = text.length } = textarea.current ?? {}
     handleChange(text.slice(0, selectionStart) + emoji + text.slice(selectionEnd))
-    const after = selectionStart + emoji.length
+    const caret = selectionStart + emoji.length
     requestAnimationFrame(() => {
       textarea.current?.focus()
-      textarea.current?.setSelectionRange(after, after)
+      textarea.current?.setSelectionRange(caret, caret)
     })
   }
   const label = hasFiles ? strings.caption : strings.messagePlaceholder(name)
@@ -150,7 +150,7 @@ export function Composer(props: {
         <div className="wide">
           {mode && <ComposerContext mode={mode} onCancel={onDone} />}
           {isTrayShown && <AttachmentTray {...attachments} />}
-          <ErrorMessage text={error || (attachments.hasSkipped ? strings.emptyFile : '')} />
+          <ErrorMessage text={error || (attachments.hasSkippedFiles ? strings.emptyFile : '')} />
           <textarea
             ref={textarea}
             rows={1}
@@ -213,8 +213,8 @@ async function sendSubmission(
 }
 
 /**
- * Returns a function that reports typing. The indicator times out for recipients, so it is repeated
- * while the user keeps typing.
+ * Returns a function that reports typing. The indicator times out on the recipient's side, so the
+ * notification is repeated while the user keeps typing.
  */
 function useTypingNotifier(chat: string): (isTyping: boolean) => void {
   const roost = useRoost()
@@ -246,13 +246,13 @@ function FilePickerButton(props: {
     // Allow the same file to be selected again.
     currentTarget.value = ''
   }
-  const source = isCamera
+  const inputProps = isCamera
     ? ({ accept: 'image/*', capture: 'environment' } as const)
     : { multiple: true }
   return (
     <>
       <IconButton icon={icon} label={label} onPress={() => input.current?.click()} />
-      <input ref={input} type="file" hidden {...source} onChange={handleChange} />
+      <input ref={input} type="file" hidden {...inputProps} onChange={handleChange} />
     </>
   )
 }

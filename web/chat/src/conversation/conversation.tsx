@@ -34,8 +34,8 @@ import { Timeline } from './timeline'
 /** Interval at which the open chat's name and avatar are refetched. */
 const PROFILE_REFRESH_INTERVAL_MS = 50_000
 /**
- * Number of extra messages to load when looking for the first unread one. Group events may lie
- * among the unread messages but are not included in the unread count.
+ * Number of extra messages to load when looking for the first unread one. Group events can be
+ * interleaved with the unread messages but are not included in the unread count.
  */
 const SYSTEM_EVENTS_MAX = 200
 
@@ -73,7 +73,7 @@ export function Conversation({
   const name = displayName(chat, view?.profile)
   const briefName = shortName(chat, view?.profile)
   const attachments = useAttachments(chat)
-  const isEnded = useConnection().type === 'ended'
+  const isSessionEnded = useConnection().type === 'ended'
   const role = useMembers(view?.onlyAdminsPost ? chat : '')?.find(
     ({ user }) => user === roost.account?.user,
   )?.role
@@ -81,7 +81,7 @@ export function Conversation({
   const canSend =
     view !== undefined &&
     !isReadOnly &&
-    !isEnded &&
+    !isSessionEnded &&
     !view.hasLeft &&
     !view.isMessageRequest &&
     !view.profile?.isBlocked &&
@@ -132,7 +132,7 @@ export function Conversation({
       )}
       {view?.hasLeft ? (
         <p className="hint">{strings.leftGroup}</p>
-      ) : isEnded ? (
+      ) : isSessionEnded ? (
         <p className="hint">{strings.signInToSend}</p>
       ) : view?.profile?.isBlocked ? (
         <BlockedPrompt chat={chat} name={briefName} />
@@ -182,17 +182,17 @@ function useFileDrop(
   canSend: boolean,
 ): { isDragOver: boolean; handlers: object } {
   const [depth, setDepth] = useState(0)
-  const ifFiles = (handler: (event: DragEvent) => void) => (event: DragEvent) => {
+  const whenDraggingFiles = (handler: (event: DragEvent) => void) => (event: DragEvent) => {
     if (!canSend || !event.dataTransfer.types.includes('Files')) return
     event.preventDefault()
     handler(event)
   }
   const handlers = {
     // `dragenter` fires on the next element before `dragleave` fires on the previous one.
-    onDragEnter: ifFiles(() => setDepth((depth) => depth + 1)),
-    onDragLeave: ifFiles(() => setDepth((depth) => depth - 1)),
-    onDragOver: ifFiles(() => {}),
-    onDrop: ifFiles((event) => {
+    onDragEnter: whenDraggingFiles(() => setDepth((depth) => depth + 1)),
+    onDragLeave: whenDraggingFiles(() => setDepth((depth) => depth - 1)),
+    onDragOver: whenDraggingFiles(() => {}),
+    onDrop: whenDraggingFiles((event) => {
       setDepth(0)
       add(event.dataTransfer.files)
     }),
@@ -219,15 +219,15 @@ function Subtitle({
     return isTrusted(id, profile)
       ? presenceLabel || (profile?.name && <bdi>{formatPhoneNumber(id)}</bdi>)
       : strings.notInContacts
-  if (members.length > NAMES_MAX) return strings.memberCount(members.length)
-  const others = members
+  if (members.length > MEMBER_NAMES_MAX) return strings.memberCount(members.length)
+  const otherMembers = members
     .filter(({ user }) => user !== me)
     .map(({ user }) => <MemberName key={user} id={user} />)
-  return members.length > 0 && [...others, strings.andYou]
+  return members.length > 0 && [...otherMembers, strings.andYou]
 }
 
-/** Larger groups show a member count instead of names. */
-const NAMES_MAX = 8
+/** Maximum number of member names in the subtitle. Larger groups show a member count instead. */
+const MEMBER_NAMES_MAX = 8
 
 function MemberName({ id }: { id: string }): ReactNode {
   return (
@@ -241,7 +241,7 @@ function MemberName({ id }: { id: string }): ReactNode {
 function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: string }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
-  // Dismissing leaves the chat marked as a message request, so that read receipts are not sent.
+  // A dismissed chat stays marked as a message request, so that read receipts are not sent.
   const dismiss = async (id: string): Promise<void> => {
     if (isGroup(id))
       await roost.accounts.changeGroup({ group: id, remove: [roost.account?.user ?? ''] })
@@ -252,11 +252,11 @@ function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: strin
   const decline = (): Promise<void> => dismiss(chat).then(() => navigateBack('#'))
   const blockAndLeave = async (user: string): Promise<void> => {
     await roost.setBlocked(user, true)
-    const others = (await roost.getChats()).filter(
+    const otherRequests = (await roost.getChats()).filter(
       (other) =>
         other.id !== chat && other.isMessageRequest && !other.hasLeft && other.addedBy === user,
     )
-    for (const { id } of others) await dismiss(id)
+    for (const { id } of otherRequests) await dismiss(id)
     await decline()
   }
   return (

@@ -1,29 +1,29 @@
 /**
  * Message drafts. They are saved in the store, but a page that is unloading cannot finish a
- * transaction. Each keystroke is therefore also written synchronously to `localStorage`, where the
- * draft stays until the store has saved it.
+ * transaction. On each keystroke, the draft is therefore also written synchronously to
+ * `localStorage`, where it stays until the store has saved it.
  */
 
 import { useCallback, useEffect, useRef, useState } from 'react'
 import type { ChatView } from 'roost-client'
 import { useRoost } from '../hooks'
 
-/** Time after the last keystroke at which a draft is stored. */
+/** Delay after the last keystroke before a draft is stored. */
 const DEBOUNCE_MS = 500
 
 /** Returns the initial draft and its setter. Setting `undefined` cancels a pending write. */
 export function useDraft({ id, draft }: ChatView): [string, (text: string | undefined) => void] {
   const roost = useRoost()
   const key = keyPrefix(roost.account?.user) + id
-  const [recovered] = useState(
+  const [recoveredDraft] = useState(
     () => withLocalStorage((storage) => storage.getItem(key)) ?? undefined,
   )
-  const pending = useRef(recovered)
+  const pendingText = useRef(recoveredDraft)
   const timer = useRef<ReturnType<typeof setTimeout>>(undefined)
   const flush = useCallback(async () => {
-    const text = pending.current
+    const text = pendingText.current
     if (text === undefined) return
-    pending.current = undefined
+    pendingText.current = undefined
     await roost.updateChat(id, { draft: text || undefined })
     withLocalStorage((storage) => storage.getItem(key) === text && storage.removeItem(key))
   }, [roost, id, key])
@@ -36,14 +36,14 @@ export function useDraft({ id, draft }: ChatView): [string, (text: string | unde
     }
   }, [flush])
   const setDraft = (text: string | undefined): void => {
-    pending.current = text
+    pendingText.current = text
     withLocalStorage((storage) =>
       text === undefined ? storage.removeItem(key) : storage.setItem(key, text),
     )
     clearTimeout(timer.current)
     timer.current = setTimeout(flush, DEBOUNCE_MS)
   }
-  return [recovered ?? draft ?? '', setDraft]
+  return [recoveredDraft ?? draft ?? '', setDraft]
 }
 
 /** Deletes a user's drafts that have not reached the store. */
@@ -56,7 +56,10 @@ export function clearPendingDrafts(user: string | undefined): void {
 
 const keyPrefix = (user: string | undefined): string => `roost-draft ${user} `
 
-/** `localStorage` throws when it is full or disabled. The draft is then saved only to the store. */
+/**
+ * Calls `fn` and ignores errors, because `localStorage` throws when it is full or disabled. The
+ * draft is then saved only to the store.
+ */
 function withLocalStorage<Result>(fn: (storage: Storage) => Result): Result | undefined {
   try {
     return fn(localStorage)

@@ -27,7 +27,10 @@ export function useFileUrl({ chat, sortKey, content }: MessageView): string | un
   return isDownloaded ? url : undefined
 }
 
-/** The browser reads the blob after the click, so its URL is kept valid for a minute. */
+/**
+ * Saves a blob to the browser's download folder. The browser reads it asynchronously, so the object
+ * URL is kept valid for a minute.
+ */
 export function saveBlob(content: Blob, name: string): void {
   const url = URL.createObjectURL(content.slice(0, content.size, 'application/octet-stream'))
   saveUrl(url, name)

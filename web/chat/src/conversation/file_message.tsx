@@ -34,7 +34,10 @@ function useProgress({ chat, sortKey }: MessageView): number | undefined {
 const isUploadPending = ({ status }: MessageView, { id }: FileInfo): boolean =>
   !id && status?.type === 'queued'
 
-/** `isPending`: the server has not accepted the message yet, and the UI should show that. */
+/**
+ * The body of a file message. `isPending` is true if the message should be shown as not yet
+ * accepted by the server.
+ */
 export function FileBody(props: {
   message: MessageView
   isPending: boolean
@@ -234,7 +237,10 @@ function ProgressRing({
   )
 }
 
-/** Long names are truncated on screen, so the extension is shown separately. */
+/**
+ * Returns the uppercase file extension. It is shown separately, because long names are truncated on
+ * screen.
+ */
 const getExtension = (name: string): string | undefined =>
   /\.([^.\s]+)$/.exec(name)?.[1]?.slice(0, 20).toUpperCase()
 

@@ -13,9 +13,9 @@ import { saveUrl, useFileUrl } from './file_content'
 import { MessageText } from './message_text'
 
 /** Maximum number of messages scanned for images. */
-const SEARCHED_MAX = 2_000
-/** Images with a larger height-to-width ratio scroll instead of shrinking. */
-const LONG_RATIO = 2.6
+const SCANNED_MESSAGES_MAX = 2_000
+/** Height-to-width ratio above which an image scrolls instead of shrinking to fit. */
+const TALL_IMAGE_RATIO = 2.6
 
 const getThumbnail = ({ content }: MessageView): Uint8Array | undefined =>
   content.type === 'file' ? content.file.thumbnail : undefined
@@ -43,19 +43,21 @@ export default function ImageViewer({
 function Gallery({ message, onClose }: { message: MessageView; onClose: () => void }): ReactNode {
   const dialog = useRef<HTMLDialogElement>(null)
   const [sortKey, setSortKey] = useState(message.sortKey)
-  const search = async (roost: Roost): Promise<MessageView[]> => {
-    const all = await roost.getMessages(message.chat, SEARCHED_MAX)
-    return all.filter(isViewable)
+  const findImages = async (roost: Roost): Promise<MessageView[]> => {
+    const messages = await roost.getMessages(message.chat, SCANNED_MESSAGES_MAX)
+    return messages.filter(isViewable)
   }
-  const found = useQuery(message.chat, search, affectsChat(message.chat))
-  const images = found?.some(({ sortKey }) => sortKey === message.sortKey) ? found : [message]
+  const chatImages = useQuery(message.chat, findImages, affectsChat(message.chat))
+  const images = chatImages?.some(({ sortKey }) => sortKey === message.sortKey)
+    ? chatImages
+    : [message]
   const currentIndex = Math.max(
     0,
     images.findIndex((image) => image.sortKey === sortKey),
   )
   const current = images[currentIndex] ?? message
   useEffect(() => {
-    // A dialog restores focus when it is closed, but not when Back unmounts it.
+    // A dialog restores focus when it is closed, but not when back navigation unmounts it.
     const opener = (dialog.current?.getRootNode() as Document | ShadowRoot | undefined)
       ?.activeElement
     dialog.current?.showModal()
@@ -142,7 +144,7 @@ function CurrentImage({
       </header>
       <figure
         ref={figure}
-        className={height > LONG_RATIO * width ? 'long' : undefined}
+        className={height > TALL_IMAGE_RATIO * width ? 'long' : undefined}
         // biome-ignore lint/a11y/noNoninteractiveTabindex: keyboard users must be able to scroll
         tabIndex={0}
       >

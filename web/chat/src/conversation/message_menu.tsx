@@ -12,7 +12,7 @@ import { forwardPath, navigate, receiptsPath } from '../routes'
 import { CanSendContext, type ComposerMode } from './composer_mode'
 
 const QUICK_REACTIONS = ['👍', '❤️', '😂', '😮', '😢', '🙏']
-/** Distance to the message and to the window edges. */
+/** Gap between the menu and both the message and the window edges. */
 const GAP_PX = 8
 
 export function MessageMenu(props: {
@@ -38,7 +38,7 @@ export function MessageMenu(props: {
     dialog.current?.close()
     action()
   }
-  const item = (
+  const menuItem = (
     icon: string,
     name: string,
     action: () => void,
@@ -87,18 +87,19 @@ export function MessageMenu(props: {
       )}
       <ul className="menu">
         {messageRef &&
-          item('reply', strings.reply, () => onComposerMode({ type: 'reply', message }))}
-        {canForward && item('share', strings.forward, () => navigate(forwardPath(chat, sortKey)))}
-        {text && item('copy', strings.copy, () => void navigator.clipboard.writeText(text))}
+          menuItem('reply', strings.reply, () => onComposerMode({ type: 'reply', message }))}
+        {canForward &&
+          menuItem('share', strings.forward, () => navigate(forwardPath(chat, sortKey)))}
+        {text && menuItem('copy', strings.copy, () => void navigator.clipboard.writeText(text))}
         {messageRef &&
           isOwn &&
           content.type === 'text' &&
-          item('pencil', strings.edit, () => onComposerMode({ type: 'edit', message }))}
+          menuItem('pencil', strings.edit, () => onComposerMode({ type: 'edit', message }))}
         {messageRef &&
           isOwn &&
           isGroup(chat) &&
-          item('eye', strings.messageInfo, () => navigate(receiptsPath(chat, sortKey)))}
-        {item('trash', strings.delete, onDelete, true)}
+          menuItem('eye', strings.messageInfo, () => navigate(receiptsPath(chat, sortKey)))}
+        {menuItem('trash', strings.delete, onDelete, true)}
       </ul>
     </dialog>
   )
@@ -113,8 +114,8 @@ function showNextToBubble(dialog: HTMLDialogElement): void {
   const { offsetWidth, offsetHeight } = dialog
   const y =
     bottom + offsetHeight + 2 * GAP_PX < innerHeight ? bottom + GAP_PX : top - offsetHeight - GAP_PX
-  const isLeft = (bubble.closest('.outgoing') === null) === (document.dir !== 'rtl')
-  const x = isLeft ? left : right - offsetWidth
+  const isLeftAligned = (bubble.closest('.outgoing') === null) === (document.dir !== 'rtl')
+  const x = isLeftAligned ? left : right - offsetWidth
   const clamp = (position: number, max: number): number =>
     Math.max(GAP_PX, Math.min(position, max - GAP_PX))
   const geometry = {

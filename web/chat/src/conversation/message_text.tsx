@@ -9,13 +9,16 @@ import { useRoute } from '../routes'
  */
 const INITIAL_LENGTH = 1_500
 
-/** Excludes invisible characters, which could reorder or hide part of a link. */
+/** Matches a URL. Excludes invisible characters, which could reorder or hide part of a link. */
 const LINK = /(https?:\/\/[^\s<>"\p{C}]+)/u
 
 /** Matches a long run of combining marks, which takes the browser quadratic time to lay out. */
 const STACKED_MARKS = /\p{M}{8}/u
 
-/** Renders message text with clickable links. `isExpanded` shows all of it, if that is safe. */
+/**
+ * Renders message text with clickable links. `isExpanded` shows the full text, unless it contains a
+ * long run of combining marks.
+ */
 export function MessageText({
   text,
   isExpanded,
@@ -45,12 +48,13 @@ export function MessageText({
   )
 }
 
-/** Renders the text with the search match in the current route highlighted. */
+/** Renders the text and highlights the search match that the current route specifies. */
 function TextWithMatch({ text }: { text: string }): ReactNode {
   const route = useRoute()
   if (route.type !== 'chat' || !route.match) return linkify(text)
   let [start, end] = route.match
-  // Highlight a link as a whole, because each part of a split link would point to a wrong address.
+  // Highlight a link as a whole, because each part of a split link would point to the wrong
+  // address.
   for (const { 0: link, index } of text.matchAll(new RegExp(LINK, 'gu'))) {
     if (index < end && start < index + link.length)
       [start, end] = [Math.min(start, index), Math.max(end, index + link.length)]
@@ -69,9 +73,9 @@ function TextWithMatch({ text }: { text: string }): ReactNode {
  * the message would otherwise grow upward, away from the line being read.
  */
 function preserveScrollTop(element: HTMLElement | null, grow: () => void): void {
-  const before = element?.getBoundingClientRect().top ?? 0
+  const previousTop = element?.getBoundingClientRect().top ?? 0
   flushSync(grow)
-  element?.closest('.scroller')?.scrollBy(0, element.getBoundingClientRect().top - before)
+  element?.closest('.scroller')?.scrollBy(0, element.getBoundingClientRect().top - previousTop)
 }
 
 function linkify(text: string): ReactNode {
@@ -89,8 +93,8 @@ function linkify(text: string): ReactNode {
 }
 
 /**
- * Shows the host that the browser will contact: in Punycode, and without a username that could pose
- * as a host.
+ * Returns the display text of a link. It shows the host that the browser will actually contact: in
+ * Punycode, and without a username, which could pose as a host.
  */
 function linkLabel(link: string): string {
   const [, authority = '', rest = ''] = /^https?:[/\\]+([^/\\?#]*)(.*)$/su.exec(link) ?? []
@@ -102,9 +106,12 @@ function linkLabel(link: string): string {
  * opening one.
  */
 function trimTrailingPunctuation(link: string): string {
-  let unmatched = link.split(')').length - link.split('(').length
+  let unmatchedParens = link.split(')').length - link.split('(').length
   let end = link.length
-  while (".,;:!?'".includes(link.charAt(end - 1)) || (link[end - 1] === ')' && unmatched-- > 0))
+  while (
+    ".,;:!?'".includes(link.charAt(end - 1)) ||
+    (link[end - 1] === ')' && unmatchedParens-- > 0)
+  )
     end -= 1
   return link.slice(0, end)
 }

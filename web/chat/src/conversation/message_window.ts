@@ -7,17 +7,18 @@ import { type RefObject, useCallback, useEffect, useLayoutEffect, useRef, useSta
 import type { MessageView } from 'roost-client'
 import { useMessages, useRoost } from '../hooks'
 
-/** Number of messages loaded at a time, and maximum number rendered. */
+/** Number of messages loaded at a time. */
 const PAGE_SIZE = 60
+/** Maximum number of messages rendered. */
 const RENDERED_MAX = 300
-/** More messages are loaded within this distance of either end. */
+/** More messages are loaded when the view is within this distance of either end of the window. */
 const PREFETCH_DISTANCE_PX = 800
 /**
  * Within this distance of the end, the view scrolls to follow new messages. Further up, a button
  * for jumping to the end is shown instead.
  */
 const AT_END_DISTANCE_PX = 32
-/** Space left above a message that is scrolled to, for the day label and the unread divider. */
+/** Space left above a message after scrolling to it, for the day label and the unread divider. */
 const TOP_MARGIN_MIN_PX = 96
 
 interface WindowRange {
@@ -46,25 +47,25 @@ export function useMessageWindow(
   const [isAtEnd, setAtEnd] = useState(true)
   const messages = useMessages(chat, range.limit, range.before)
   const scrollTarget = useRef(focusSortKey)
-  const wantsEnd = useRef(false)
+  const shouldScrollToEnd = useRef(false)
   const isLoadingNewer = useRef(false)
   const hasOlder = messages !== undefined && messages.length >= range.limit
   const saveAnchor = useScrollAnchor(scroller, range.before === Infinity)
 
   const loadOlder = (): void => {
     if (!hasOlder || !messages) return
-    const dropped = range.limit >= RENDERED_MAX ? messages.at(-PAGE_SIZE) : undefined
+    const firstDropped = range.limit >= RENDERED_MAX ? messages.at(-PAGE_SIZE) : undefined
     setRange(
-      dropped
-        ? { ...range, before: dropped.sortKey }
+      firstDropped
+        ? { ...range, before: firstDropped.sortKey }
         : { ...range, limit: range.limit + PAGE_SIZE },
     )
   }
   const loadNewer = async (): Promise<void> => {
     if (range.before === Infinity || !messages || isLoadingNewer.current) return
     isLoadingNewer.current = true
-    // The new range must overlap the rendered one, or no message is left to anchor the scroll
-    // position.
+    // The new range must overlap the rendered one, or there would be no message to anchor the
+    // scroll position.
     const next = await roost.getMessagesFrom(
       chat,
       Math.min(range.before, (messages.at(-1)?.sortKey ?? Infinity) + 1),
@@ -83,19 +84,20 @@ export function useMessageWindow(
     // so it would appear to be scrolled near both ends.
     if (!element?.clientHeight) return
     // The newest message is at offset 0; older ones have negative offsets.
-    const fromEnd = -element.scrollTop
-    setAtEnd(range.before === Infinity && fromEnd < AT_END_DISTANCE_PX)
-    if (element.scrollHeight - element.clientHeight - fromEnd < PREFETCH_DISTANCE_PX) loadOlder()
-    if (fromEnd < PREFETCH_DISTANCE_PX) void loadNewer()
+    const distanceFromEnd = -element.scrollTop
+    setAtEnd(range.before === Infinity && distanceFromEnd < AT_END_DISTANCE_PX)
+    if (element.scrollHeight - element.clientHeight - distanceFromEnd < PREFETCH_DISTANCE_PX)
+      loadOlder()
+    if (distanceFromEnd < PREFETCH_DISTANCE_PX) void loadNewer()
   }
-  // A page of messages may not fill the viewport.
+  // Check after each load, because one page of messages may not fill the viewport.
   // biome-ignore lint/correctness/useExhaustiveDependencies: runs once per loaded page
   useEffect(checkScrollPosition, [messages])
 
   useEffect(() => {
     if (focusSortKey === undefined) return
     scrollTarget.current = focusSortKey
-    wantsEnd.current = false
+    shouldScrollToEnd.current = false
     void roost.getMessagesFrom(chat, focusSortKey, PAGE_SIZE / 2).then((next) => {
       const last = next.at(-1)
       setRange({
@@ -105,23 +107,23 @@ export function useMessageWindow(
     })
   }, [roost, chat, focusSortKey])
   useLayoutEffect(() => {
-    const found =
+    const targetElement =
       scrollTarget.current !== undefined &&
       scroller.current?.querySelector(`[data-sort-key="${scrollTarget.current}"]`)
-    if (!found) return
+    if (!targetElement) return
     scrollTarget.current = undefined
     // Avoid `scrollIntoView`, which would also scroll the page that embeds `<roost-chat>`.
-    if (wantsEnd.current) scroller.current?.scrollTo(0, 0)
+    if (shouldScrollToEnd.current) scroller.current?.scrollTo(0, 0)
     else if (scroller.current)
-      scrollToCenter(scroller.current, found.querySelector('mark') ?? found)
-    wantsEnd.current = false
+      scrollToCenter(scroller.current, targetElement.querySelector('mark') ?? targetElement)
+    shouldScrollToEnd.current = false
     saveAnchor()
   })
 
   const scrollToEnd = useCallback(() => {
     void roost.getMessages(chat, 1).then(([newest]) => {
       scrollTarget.current = newest?.sortKey
-      wantsEnd.current = true
+      shouldScrollToEnd.current = true
       setRange({ limit: PAGE_SIZE, before: Infinity })
     })
   }, [roost, chat])
@@ -140,15 +142,19 @@ function scrollToCenter(scroller: HTMLElement, target: Element): void {
 }
 
 /**
- * Keeps the middle message in place as others are added or removed, and returns a function that
- * records that anchor. At the end of a chat there is no anchor, so the view follows new messages.
+ * Keeps the message in the middle of the viewport in place as others are added or removed, and
+ * returns a function that records that anchor. At the end of a chat there is no anchor, so the view
+ * follows new messages.
  */
-function useScrollAnchor(scroller: RefObject<HTMLElement | null>, hasEnd: boolean): () => void {
+function useScrollAnchor(
+  scroller: RefObject<HTMLElement | null>,
+  includesNewest: boolean,
+): () => void {
   const anchor = useRef<{ sortKey: string; top: number }>(undefined)
   const saveAnchor = useCallback(() => {
     anchor.current = undefined
     const element = scroller.current
-    if (!element || (hasEnd && element.scrollTop > -AT_END_DISTANCE_PX)) return
+    if (!element || (includesNewest && element.scrollTop > -AT_END_DISTANCE_PX)) return
     const { top, height } = element.getBoundingClientRect()
     const messages = [...element.querySelectorAll<HTMLElement>('[data-sort-key]')]
     const middle = messages.find(
@@ -159,13 +165,14 @@ function useScrollAnchor(scroller: RefObject<HTMLElement | null>, hasEnd: boolea
         sortKey: middle.dataset.sortKey ?? '',
         top: middle.getBoundingClientRect().top,
       }
-  }, [scroller, hasEnd])
+  }, [scroller, includesNewest])
   useLayoutEffect(() => {
-    const before = anchor.current
-    const message = before && scroller.current?.querySelector(`[data-sort-key="${before.sortKey}"]`)
+    const savedAnchor = anchor.current
+    const message =
+      savedAnchor && scroller.current?.querySelector(`[data-sort-key="${savedAnchor.sortKey}"]`)
     if (!message) return
-    const moved = message.getBoundingClientRect().top - before.top
-    if (Math.abs(moved) > 1) scroller.current?.scrollBy({ top: moved })
+    const shiftPx = message.getBoundingClientRect().top - savedAnchor.top
+    if (Math.abs(shiftPx) > 1) scroller.current?.scrollBy({ top: shiftPx })
   })
   return saveAnchor
 }

@@ -13,30 +13,30 @@ export function useReadReceipts(
   isAtEnd: boolean,
 ): void {
   const roost = useRoost()
-  const [lastWhenOpened] = useState(chat.lastSortKey)
+  const [lastSortKeyAtOpen] = useState(chat.lastSortKey)
   const isVisible = useIsDisplayed(view) && (!IS_ELEMENT || use(OnScreenContext))
-  const shouldMark =
+  const shouldMarkRead =
     chat.unread > 0 &&
     !chat.isMessageRequest &&
     isVisible &&
-    (isAtEnd || chat.lastSortKey === lastWhenOpened)
+    (isAtEnd || chat.lastSortKey === lastSortKeyAtOpen)
   const { id } = chat
   useEffect(() => {
-    if (!shouldMark) return
-    const mark = (): void => {
+    if (!shouldMarkRead) return
+    const markRead = (): void => {
       if (document.hidden || !document.hasFocus()) return
       void roost.markRead(id)
       void closeNotifications(id)
     }
-    mark()
-    // Browsers fire these two in either order when the user returns to the tab.
-    addEventListener('focus', mark)
-    document.addEventListener('visibilitychange', mark)
+    markRead()
+    // Browsers fire these two events in either order when the user returns to the tab.
+    addEventListener('focus', markRead)
+    document.addEventListener('visibilitychange', markRead)
     return () => {
-      removeEventListener('focus', mark)
-      document.removeEventListener('visibilitychange', mark)
+      removeEventListener('focus', markRead)
+      document.removeEventListener('visibilitychange', markRead)
     }
-  }, [roost, id, shouldMark])
+  }, [roost, id, shouldMarkRead])
 }
 
 function useIsDisplayed(element: RefObject<HTMLElement | null>): boolean {

@@ -9,9 +9,8 @@ export const isSystemEvent = ({ type }: Content): boolean =>
   type === 'group' || type === 'account' || type === 'gap'
 
 /**
- * Whether a group event is redundant because of the next message. A new member or the group's
- * creator first gets an individual notice, and then the more detailed one that is sent to the whole
- * group.
+ * Whether a group event is made redundant by the next message. A new member or the group's creator
+ * first gets an individual notice, and then the more detailed one that is sent to the whole group.
  */
 export function isSupersededBy({ content }: MessageView, next: MessageView | undefined): boolean {
   if (content.type !== 'group' || next?.content.type !== 'group') return false
@@ -33,19 +32,19 @@ async function systemEventText(roost: Roost, { content }: MessageView): Promise<
     return strings.accountChanges[content.change.type](content.change.device)
   if (content.type !== 'group') return ''
   const me = roost.account?.user
-  const name = async (id: string): Promise<string> =>
+  const nameOf = async (id: string): Promise<string> =>
     id === me ? strings.you : displayName(id, (await roost.getChat(id)).profile)
   const { by, added, removed, name: title, onlyAdminsPost } = content.change
-  const author = await name(by)
+  const author = await nameOf(by)
   // List this user first.
-  const list = async (ids: string[]): Promise<string> =>
+  const listNames = async (ids: string[]): Promise<string> =>
     new Intl.ListFormat(language).format(
-      await Promise.all(ids.toSorted((a, b) => Number(b === me) - Number(a === me)).map(name)),
+      await Promise.all(ids.toSorted((a, b) => Number(b === me) - Number(a === me)).map(nameOf)),
     )
   const others = added.filter((id) => id !== by)
   if (removed.length === 1 && removed[0] === by) return strings.left(author)
-  if (removed.length > 0) return strings.removed(author, await list(removed))
-  if (others.length > 0) return strings.added(author, await list(others))
+  if (removed.length > 0) return strings.removed(author, await listNames(removed))
+  if (others.length > 0) return strings.added(author, await listNames(others))
   if (added.length > 0) return strings.joined(author)
   if (onlyAdminsPost !== undefined)
     return onlyAdminsPost ? strings.restrictedPosts(author) : strings.allowedPosts(author)

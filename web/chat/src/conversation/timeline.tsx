@@ -18,7 +18,7 @@ import { useMessageWindow } from './message_window'
 import { useReadReceipts } from './read_receipts'
 import { isSupersededBy, isSystemEvent, useSystemEventText } from './system_events'
 
-/** A gap this long starts a new message group. */
+/** A pause at least this long between messages starts a new message group. */
 const GROUP_GAP_MS = 5 * 60_000
 
 /** Consecutive messages from one author. */
@@ -96,7 +96,7 @@ export function Timeline(props: {
                   key={group.messages[0]?.sortKey}
                   group={group}
                   day={day}
-                  count={firstUnread.count}
+                  unreadCount={firstUnread.count}
                   name={name}
                   isGroup={isGroup(chat.id)}
                   highlightedKey={focusSortKey}
@@ -122,8 +122,8 @@ export function Timeline(props: {
 }
 
 /**
- * Explains that the server is holding a message for an offline recipient. Delayed, so that it does
- * not flicker on every message.
+ * Explains that the server is holding a message for an offline recipient. The hint is delayed, so
+ * that it does not flash briefly after every message.
  */
 function DeliveryHint({ name, sentAtMs }: { name: string; sentAtMs: number }): ReactNode {
   const [isShown, setShown] = useState(false)
@@ -145,18 +145,18 @@ function MessageGroupView(props: {
   group: MessageGroup
   /** Start of the day that the group is listed under, in ms since the epoch. */
   day: number
-  count: number
+  unreadCount: number
   name: string
   isGroup: boolean
   highlightedKey?: number
   onComposerMode: (mode: ComposerMode) => void
 }): ReactNode {
-  const { group, day, count, name, isGroup, highlightedKey, onComposerMode } = props
+  const { group, day, unreadCount, name, isGroup, highlightedKey, onComposerMode } = props
   const [first] = group.messages
   const divider = group.isFirstUnread && (
     <p className="unread-divider">
       <BirdLogo />
-      {strings.unreadDivider(count)}
+      {strings.unreadDivider(unreadCount)}
     </p>
   )
   if (first && isSystemEvent(first.content)) {

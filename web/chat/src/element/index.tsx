@@ -14,8 +14,8 @@ import { Login, openDevice, tryUserIdFromToken } from './login'
 import type { RoostChatElement } from './roost-chat'
 
 /**
- * The node that served this script. If the site bundles the script, the `nodes` attribute must be
- * set.
+ * Base URL of the node that served this script. If the site bundles the script, the `nodes`
+ * attribute must be set.
  */
 const SCRIPT_BASE_URL = new URL(
   '.',
@@ -45,8 +45,8 @@ class RoostChat extends HTMLElement implements RoostChatElement {
     shadow.innerHTML = ICONS
     shadow.append(this.#page)
     shadow.addEventListener('click', followLink)
-    // Stop key events at the shadow root. The host page cannot see that an input inside it has
-    // focus, and would treat keystrokes as its own shortcuts.
+    // Stop key events at the shadow root. The host page cannot see that an input inside the shadow
+    // root has focus, and would treat keystrokes as its own shortcuts.
     for (const type of ['keydown', 'keypress', 'keyup'])
       shadow.addEventListener(type, (event) => event.stopPropagation())
   }
@@ -112,7 +112,7 @@ class RoostChat extends HTMLElement implements RoostChatElement {
   }
 }
 
-/** Handles the app's links internally, because they would change the host page's URL. */
+/** Handles the app's links internally, because following them would change the host page's URL. */
 function followLink(event: Event): void {
   const href =
     event.target instanceof Element ? event.target.closest('a')?.getAttribute('href') : undefined

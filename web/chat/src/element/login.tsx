@@ -30,7 +30,10 @@ export function tryUserIdFromToken(token: string | null): string | undefined {
   }
 }
 
-/** `nodes` is a space-separated list of URLs. A single URL is used to discover the others. */
+/**
+ * Opens the client for a user. `nodes` is a space-separated list of node URLs. If it has only one
+ * URL, the other nodes are discovered through it.
+ */
 export function openDevice(user: string, nodes: string): Promise<Roost> {
   const urls = nodes
     .trim()
@@ -82,13 +85,13 @@ function ClientProvider({
 }): ReactNode {
   const [roost, setRoost] = useState<Roost | 'failed'>()
   useEffect(() => {
-    const opening = openDevice(user, nodes)
-    opening.then(setRoost, (error: unknown) => {
+    const clientPromise = openDevice(user, nodes)
+    clientPromise.then(setRoost, (error: unknown) => {
       console.error(error)
       setRoost('failed')
     })
     return () =>
-      void opening.then(
+      void clientPromise.then(
         (roost) => roost.close(),
         () => {},
       )
@@ -97,7 +100,7 @@ function ClientProvider({
   return roost ? <RoostContext value={roost}>{children}</RoostContext> : <Loading />
 }
 
-/** Renders the app, or the reason why it is unavailable. */
+/** Renders the app, or the reason it is unavailable. */
 function LoginGate({ token, onRejected }: Props): ReactNode {
   const roost = useRoost()
   const connection = useConnection()
@@ -122,26 +125,28 @@ function LoginGate({ token, onRejected }: Props): ReactNode {
 }
 
 /**
- * Whether the user has signed out, in any tab. The token that this tab still holds must then not be
- * used to register the browser again.
+ * Whether the user has signed out, in any tab. If so, the token that this tab still holds must not
+ * be used to register the browser again.
  */
 function useSignedOut(token: string): boolean {
   const roost = useRoost()
-  const [usedToken, setUsedToken] = useState<string>()
+  const [signedOutToken, setSignedOutToken] = useState<string>()
   useEffect(
     () =>
-      roost.subscribe((event) => event.type === 'account' && !roost.account && setUsedToken(token)),
+      roost.subscribe(
+        (event) => event.type === 'account' && !roost.account && setSignedOutToken(token),
+      ),
     [roost, token],
   )
-  return usedToken === token
+  return signedOutToken === token
 }
 
 /** Keeps trying to log in while `token` is set. Returns the error of the last attempt. */
 function useLogin(token: string | undefined, onRejected: Props['onRejected']): unknown {
   const roost = useRoost()
-  const [failed, setFailed] = useState<{ token: string; error: unknown }>()
+  const [failure, setFailure] = useState<{ token: string; error: unknown }>()
   useEffect(() => {
-    if (!token) return setFailed(undefined)
+    if (!token) return setFailure(undefined)
     let isCancelled = false
     const attempt = (): void => {
       if (!isCancelled)
@@ -149,7 +154,7 @@ function useLogin(token: string | undefined, onRejected: Props['onRejected']): u
     }
     const fail = (error: unknown): void => {
       if (isCancelled) return
-      setFailed({ token, error })
+      setFailure({ token, error })
       if (!(error instanceof ServerError)) console.error(error)
       else if (TRANSIENT_CODES.includes(error.code))
         setTimeout(attempt, Math.max(RETRY_DELAY_MS, error.retryAfterMs))
@@ -160,7 +165,7 @@ function useLogin(token: string | undefined, onRejected: Props['onRejected']): u
       isCancelled = true
     }
   }, [roost, token, onRejected])
-  return failed?.token === token ? failed?.error : undefined
+  return failure?.token === token ? failure?.error : undefined
 }
 
 const AccessDenied = ({ code }: { code: Code }): ReactNode => (

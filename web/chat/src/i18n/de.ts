@@ -5,7 +5,7 @@ import type { Strings } from './en'
 const plural = (count: number, one: string, many: string): string =>
   `${count} ${count === 1 ? one : many}`
 
-/** Sentences about groups start with a name or with "Du". */
+/** Appends the matching form of "haben" to the subject, which is either a name or "Du". */
 const subjectWithHaben = (name: string): string => `${name} ${name === 'Du' ? 'hast' : 'hat'}`
 const accusative = (name: string): string => name.replace(/^Du\b/, 'dich')
 
@@ -75,10 +75,10 @@ export const de: Strings = {
   noResults: 'Nichts gefunden',
 
   offline: 'Du bist offline',
-  offlineHint: (waiting) =>
-    waiting === 0
+  offlineHint: (pendingCount) =>
+    pendingCount === 0
       ? 'Lies und schreib wie immer.'
-      : `Lies und schreib wie immer. ${plural(waiting, 'Nachricht geht', 'Nachrichten gehen')} hinaus, sobald du zurück bist.`,
+      : `Lies und schreib wie immer. ${plural(pendingCount, 'Nachricht geht', 'Nachrichten gehen')} hinaus, sobald du zurück bist.`,
   storageFull: 'Dieser Browser hat keinen Platz mehr',
   storageFullHint:
     'Neue Nachrichten warten auf dem Server, bis du auf diesem Gerät Platz schaffst.',
@@ -185,7 +185,7 @@ export const de: Strings = {
   close: 'Schließen',
   cancelFile: (name) => `${name} abbrechen`,
   downloadFile: (name) => `${name} laden`,
-  progress: (done, all) => `${done} von ${all}`,
+  progress: (done, total) => `${done} von ${total}`,
   notOnServer: 'Nicht mehr auf dem Server',
   fileExpired: 'Der Server bewahrt Dateien nur eine Zeit lang auf',
   requestAgain: 'Danach fragen',

@@ -3,8 +3,8 @@
 const plural = (count: number, one: string, many: string): string =>
   `${count} ${count === 1 ? one : many}`
 
-/** Returns a name as the object of a sentence. */
-const objectCase = (who: string): string => who.replace(/^You\b/, 'you')
+/** Lowercases "You" for use as the object of a sentence. */
+const objectCase = (name: string): string => name.replace(/^You\b/, 'you')
 
 export const en = {
   direction: 'ltr' as 'ltr' | 'rtl',
@@ -188,11 +188,11 @@ export const en = {
   requestAgain: 'Ask to resend',
   noSpaceForFile: 'There is not enough browser storage for this file',
   leftGroup: 'You are no longer in this group.',
-  added: (by: string, who: string) => `${by} added ${objectCase(who)}`,
-  removed: (by: string, who: string) => `${by} removed ${objectCase(who)}`,
-  joined: (who: string) => `${who} joined`,
+  added: (by: string, name: string) => `${by} added ${objectCase(name)}`,
+  removed: (by: string, name: string) => `${by} removed ${objectCase(name)}`,
+  joined: (name: string) => `${name} joined`,
   andYou: 'you',
-  left: (who: string) => `${who} left`,
+  left: (name: string) => `${name} left`,
   renamedGroup: (by: string, name: string) => `${by} changed the group name to ${name}`,
   restrictedPosts: (by: string) => `${by} allowed only admins to send messages`,
   allowedPosts: (by: string) => `${by} allowed all members to send messages`,
@@ -310,7 +310,7 @@ export const en = {
   deleteAccountQuestion: 'Permanently delete your account?',
   deletePermanently: 'Delete permanently',
 
-  // Errors by protocol code. Lowercase ones follow "Not sent: ".
+  // Errors by protocol code. Messages that start in lowercase are appended to "Not sent: ".
   errors: {
     NOT_FOUND: 'this number is not registered',
     QUEUE_FULL: 'the mailbox is full',

@@ -18,10 +18,10 @@ export function setDocumentLanguage(): void {
 }
 
 /**
- * A formatter keeps the time zone it was created in, so it is recreated when the UTC offset
- * changes.
+ * Returns a date formatter that follows the current time zone. `Intl.DateTimeFormat` keeps the time
+ * zone it was created in, so it is recreated when the UTC offset changes.
  */
-function formatter(
+function createFormatter(
   locale: string | undefined,
   options: Intl.DateTimeFormatOptions,
 ): { format: (ms: number) => string } {
@@ -36,12 +36,16 @@ function formatter(
   }
 }
 
-const time = formatter(undefined, { timeStyle: 'short' })
-const weekday = formatter(language, { weekday: 'short' })
-const longWeekday = formatter(language, { weekday: 'long' })
-const date = formatter(language, { day: 'numeric', month: 'short' })
-const longDate = formatter(language, { day: 'numeric', month: 'long' })
-const year = formatter(language, { day: 'numeric', month: 'long', year: 'numeric' })
+const timeFormat = createFormatter(undefined, { timeStyle: 'short' })
+const weekdayFormat = createFormatter(language, { weekday: 'short' })
+const longWeekdayFormat = createFormatter(language, { weekday: 'long' })
+const dateFormat = createFormatter(language, { day: 'numeric', month: 'short' })
+const longDateFormat = createFormatter(language, { day: 'numeric', month: 'long' })
+const dateWithYearFormat = createFormatter(language, {
+  day: 'numeric',
+  month: 'long',
+  year: 'numeric',
+})
 
 /** Returns local midnight of the day that contains `ms`. */
 export const startOfDay = (ms: number): number => new Date(ms).setHours(0, 0, 0, 0)
@@ -53,14 +57,14 @@ export const startOfDay = (ms: number): number => new Date(ms).setHours(0, 0, 0,
 const daysAgo = (ms: number): number =>
   Math.round((startOfDay(Date.now()) - startOfDay(ms)) / 86_400_000)
 
-export const formatTime = (ms: number): string => time.format(ms)
+export const formatTime = (ms: number): string => timeFormat.format(ms)
 
 /** Formats a timestamp for the chat list. */
 export function formatListTime(ms: number): string {
   const days = daysAgo(ms)
   if (days <= 0) return formatTime(ms)
-  if (days < 7) return weekday.format(ms)
-  return date.format(ms)
+  if (days < 7) return weekdayFormat.format(ms)
+  return dateFormat.format(ms)
 }
 
 /** Formats a day separator. */
@@ -68,10 +72,10 @@ export function formatDay(ms: number): string {
   const days = daysAgo(ms)
   if (days <= 0) return strings.today
   if (days === 1) return strings.yesterday
-  if (days < 7) return longWeekday.format(ms)
+  if (days < 7) return longWeekdayFormat.format(ms)
   return new Date(ms).getFullYear() === new Date().getFullYear()
-    ? longDate.format(ms)
-    : year.format(ms)
+    ? longDateFormat.format(ms)
+    : dateWithYearFormat.format(ms)
 }
 
 const UNITS = ['kilobyte', 'megabyte', 'gigabyte'] as const
@@ -80,11 +84,11 @@ const UNITS = ['kilobyte', 'megabyte', 'gigabyte'] as const
 export const formatBytes = (bytes: number): string => formatAmount(bytes, unitIndex(bytes))
 
 /** Formats transfer progress, such as "3 of 12 MB". */
-export function formatProgress(done: number, bytes: number): string {
-  const unit = unitIndex(bytes)
+export function formatProgress(doneBytes: number, totalBytes: number): string {
+  const unit = unitIndex(totalBytes)
   return strings.progress(
-    new Intl.NumberFormat(language).format(Math.round(done / 1000 ** (unit + 1))),
-    formatAmount(bytes, unit),
+    new Intl.NumberFormat(language).format(Math.round(doneBytes / 1000 ** (unit + 1))),
+    formatAmount(totalBytes, unit),
   )
 }
 

@@ -4,7 +4,7 @@ import { language } from '../i18n'
 
 const LETTERS = [...'ABCDEFGHIJKLMNOPQRSTUVWXYZ']
 /** Unicode regions that have no phone numbers of their own. */
-const WITHOUT_NUMBERS = /AQ|BV|CP|CQ|DG|EA|EU|EZ|GS|HM|IC|PN|QO|TF|UM|UN|X[AB]|ZZ/
+const REGIONS_WITHOUT_NUMBERS = /AQ|BV|CP|CQ|DG|EA|EU|EZ|GS|HM|IC|PN|QO|TF|UM|UN|X[AB]|ZZ/
 
 /** Returns the ISO 3166-1 alpha-2 code and name of each country, sorted by name. */
 export function listCountries(): { id: string; name: string }[] {
@@ -12,12 +12,15 @@ export function listCountries(): { id: string; name: string }[] {
   return LETTERS.flatMap((first) =>
     LETTERS.map((second) => ({ id: first + second, name: names.of(first + second) ?? '' })),
   )
-    .filter(({ id, name }) => name && !WITHOUT_NUMBERS.test(id) && isCurrent(id))
+    .filter(({ id, name }) => name && !REGIONS_WITHOUT_NUMBERS.test(id) && isCurrentCountry(id))
     .sort((a, b) => a.name.localeCompare(b.name, language))
 }
 
-/** `Intl.Locale` canonicalizes the codes of countries that no longer exist. */
-const isCurrent = (id: string): boolean => new Intl.Locale(`und-${id}`).region === id
+/**
+ * Whether a country code is still in use. `Intl.Locale` replaces obsolete codes with their
+ * successors.
+ */
+const isCurrentCountry = (id: string): boolean => new Intl.Locale(`und-${id}`).region === id
 
 /** Returns the country of the browser's locale. */
 export function defaultCountry(): string {

@@ -64,11 +64,11 @@ function useStep(): [Step, (step: Step) => void] {
     addEventListener('popstate', handlePopState)
     return () => removeEventListener('popstate', handlePopState)
   }, [])
-  const next = (step: Step): void => {
+  const goToStep = (step: Step): void => {
     history.pushState({ step }, '')
     setStep(step)
   }
-  return [step, next]
+  return [step, goToStep]
 }
 
 function ChoiceButton({
@@ -331,7 +331,7 @@ function LinkDeviceStep({ onNext }: { onNext: (step: Step) => void }): ReactNode
   const [code, setCode] = useState(deviceLink?.code ?? '')
   const submit = (event: FormEvent): void => {
     event.preventDefault()
-    // Codes are Base32, which has no 0, 1 or 8.
+    // Codes are Base32, which has no 0, 1 or 8, so map those digits to the letters they resemble.
     const normalizedCode = code
       .replace(/[^a-z0-9]/gi, '')
       .toUpperCase()
@@ -379,7 +379,10 @@ function LinkDeviceStep({ onNext }: { onNext: (step: Step) => void }): ReactNode
   )
 }
 
-/** Appends a random number, because device names are unique within an account. */
+/**
+ * Returns a device name with a random suffix, because device names must be unique within an
+ * account.
+ */
 function deviceName(): string {
   return `${browserName()}-${Math.floor(Math.random() * 900) + 100}`
 }

@@ -107,8 +107,8 @@ async function forward(roost: Roost, message: MessageView, to: string): Promise<
   const file = await roost.getFile(message)
   if (content.type !== 'file' || !file) return
   const { width, height } = content.file
-  // Replace an image's file name, which the user has never seen, and regenerate its thumbnail,
-  // which may not match the image.
+  // For an image, replace the file name, which the user has never seen, and regenerate the
+  // thumbnail, because the sender's thumbnail may not match the image.
   const name = isImage(content.file) ? file.type.replace('/', '.') : content.file.name
   const thumbnail = isImage(content.file) ? (await prepareImage(file))?.thumbnail : undefined
   return roost.send(to, {

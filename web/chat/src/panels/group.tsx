@@ -44,25 +44,26 @@ export function GroupInfo({
   const roost = useRoost()
   const action = useAsyncAction()
   const me = roost.account?.user ?? ''
-  const [adding, setAdding] = useState<string[]>()
+  const [usersToAdd, setUsersToAdd] = useState<string[]>()
   const [isLeaving, setLeaving] = useState(false)
   const members = useMembers(id) ?? []
   const myRole = members.find(({ user }) => user === me)?.role ?? GroupRole.MEMBER
   const isAdmin = myRole > GroupRole.MEMBER
-  const update = (update: GroupUpdate): void =>
+  const updateGroup = (update: GroupUpdate): void =>
     action.run(async () => {
       await roost.accounts.changeGroup({ group: id, ...update })
-      setAdding(undefined)
+      setUsersToAdd(undefined)
+      // An empty update emits `changed`, which refetches the members.
       await roost.updateChat(id, {})
     })
   const name = displayName(id, profile)
-  if (adding) {
+  if (usersToAdd) {
     const addButton = (
       <button
         type="button"
         className="button primary wide"
-        disabled={action.isBusy || adding.length === 0}
-        onClick={() => update({ add: adding })}
+        disabled={action.isBusy || usersToAdd.length === 0}
+        onClick={() => updateGroup({ add: usersToAdd })}
       >
         {strings.addMembers}
       </button>
@@ -71,9 +72,9 @@ export function GroupInfo({
       <Panel title={strings.addMembers} backTo={chatPath(id)} footer={addButton}>
         <ErrorMessage text={action.error} />
         <UserPicker
-          selected={adding}
+          selected={usersToAdd}
           exclude={members.map(({ user }) => user)}
-          onChange={setAdding}
+          onChange={setUsersToAdd}
         />
       </Panel>
     )
@@ -84,7 +85,7 @@ export function GroupInfo({
       <div className="profile">
         {isAdmin ? (
           <AvatarPicker
-            onSelect={(avatar) => update({ avatar: { avatar, avatarType: 'image/jpeg' } })}
+            onSelect={(avatar) => updateGroup({ avatar: { avatar, avatarType: 'image/jpeg' } })}
           >
             {avatarElement}
           </AvatarPicker>
@@ -99,15 +100,15 @@ export function GroupInfo({
           label={strings.groupName}
           name={name}
           isBusy={action.isBusy}
-          onSave={(name) => update({ name })}
+          onSave={(name) => updateGroup({ name })}
         />
       )}
       <ErrorMessage text={action.error} />
       <ul className="rows">
         {members.map(({ user, role }) => (
-          <MemberRow key={user} user={user} role={role} myRole={myRole} onChange={update} />
+          <MemberRow key={user} user={user} role={role} myRole={myRole} onChange={updateGroup} />
         ))}
-        {isAdmin && <Row icon="plus" name={strings.addMembers} onPress={() => setAdding([])} />}
+        {isAdmin && <Row icon="plus" name={strings.addMembers} onPress={() => setUsersToAdd([])} />}
       </ul>
       {isAdmin && !IS_ELEMENT && <InviteLink group={id} name={name} />}
       {children}
@@ -130,7 +131,11 @@ export function GroupInfo({
               : strings.leaveHint
           }
           actions={[
-            { text: strings.leave, isDestructive: true, onPress: () => update({ remove: [me] }) },
+            {
+              text: strings.leave,
+              isDestructive: true,
+              onPress: () => updateGroup({ remove: [me] }),
+            },
           ]}
           onClose={() => setLeaving(false)}
         />
@@ -153,11 +158,11 @@ function MemberRow(props: {
     { text: strings.sendMessage, onPress: () => navigate(chatPath(user)) },
   ]
   if (myRole === GroupRole.OWNER) {
-    const [text, next] =
+    const [text, newRole] =
       role === GroupRole.MEMBER
         ? [strings.makeAdmin, GroupRole.ADMIN]
         : [strings.makeMember, GroupRole.MEMBER]
-    actions.push({ text, onPress: () => onChange({ roles: [{ user, role: next }] }) })
+    actions.push({ text, onPress: () => onChange({ roles: [{ user, role: newRole }] }) })
   }
   if (myRole > GroupRole.MEMBER && role !== GroupRole.OWNER) {
     actions.push({
@@ -186,7 +191,7 @@ function InviteLink({ group, name }: { group: string; name: string }): ReactNode
   const roost = useRoost()
   const action = useAsyncAction()
   const [link, setLink] = useState<string>()
-  const [copied, setCopied] = useState<string>()
+  const [copiedLink, setCopiedLink] = useState<string>()
   const invite = (): void =>
     action.run(async () => {
       const { code } = await roost.accounts.createGroupInvite({ group })
@@ -213,9 +218,9 @@ function InviteLink({ group, name }: { group: string; name: string }): ReactNode
           <button
             type="button"
             className="button wide"
-            onClick={() => void navigator.clipboard.writeText(link).then(() => setCopied(link))}
+            onClick={() => void navigator.clipboard.writeText(link).then(() => setCopiedLink(link))}
           >
-            {copied === link ? strings.copied : strings.copy}
+            {copiedLink === link ? strings.copied : strings.copy}
           </button>
         </div>
       )}
@@ -266,22 +271,22 @@ export function GroupReceipts({ chat, sortKey }: { chat: string; sortKey: number
   const message = useMessage(chat, sortKey)
   const members = useMembers(chat)
   const seq = message?.messageRef?.seq
-  const read = async (roost: Roost) =>
+  const fetchReceipts = async (roost: Roost) =>
     seq === undefined
       ? undefined
       : roost.accounts.getGroupReceipts({ group: chat, seq: BigInt(seq) })
-  const receipts = useQuery(`${chat} ${seq}`, read, affectsChat(chat))
+  const receipts = useQuery(`${chat} ${seq}`, fetchReceipts, affectsChat(chat))
   const { readBy = [], deliveredTo = [], recipients = 0, delivered = 0 } = receipts ?? {}
-  const undelivered = message?.notDeliveredTo ?? []
+  const notDeliveredTo = message?.notDeliveredTo ?? []
   // Exclude members who joined after the message was sent, because they never receive it. Members
   // are listed in join order.
-  const others = members
+  const otherMembers = members
     ?.map(({ user }) => user)
     .filter(
       (user) =>
-        user !== me && ![readBy, deliveredTo, undelivered].some((list) => list.includes(user)),
+        user !== me && ![readBy, deliveredTo, notDeliveredTo].some((list) => list.includes(user)),
     )
-  const pending = others?.slice(0, recipients - delivered) ?? []
+  const pendingMembers = otherMembers?.slice(0, recipients - delivered) ?? []
   return (
     <Panel title={strings.messageInfo} backTo={chatPath(chat)}>
       {message && (
@@ -299,14 +304,14 @@ export function GroupReceipts({ chat, sortKey }: { chat: string; sortKey: number
         status="delivered"
         users={deliveredTo.filter((user) => !readBy.includes(user))}
       />
-      <ReceiptSection title={strings.pendingDelivery} status="accepted" users={pending} />
-      {pending.length > 0 && (
+      <ReceiptSection title={strings.pendingDelivery} status="accepted" users={pendingMembers} />
+      {pendingMembers.length > 0 && (
         <p className="pending-hint">
           <BirdLogo withBranch />
           {strings.pendingDeliveryHint}
         </p>
       )}
-      <ReceiptSection title={strings.mailboxFull} users={undelivered} />
+      <ReceiptSection title={strings.mailboxFull} users={notDeliveredTo} />
     </Panel>
   )
 }

@@ -12,12 +12,12 @@ import { strings } from '../i18n'
 import { chatPath, panelPath, replaceRoute } from '../routes'
 
 /** Minimum number of digits before a phone number is looked up. */
-const DIGITS_MIN = 7
+const LOOKUP_DIGITS_MIN = 7
 const LOOKUP_DEBOUNCE_MS = 400
 
 /**
- * Whether a chat's user appears to exist. A link can open a chat with any id; if the user does not
- * exist, the server rejects the first message.
+ * Whether the other user in a direct chat appears to exist. A link can open a chat with any id; if
+ * the user does not exist, the server rejects the first message.
  */
 function isExistingUser({ id, lastMessage }: ChatView): boolean {
   const status = lastMessage?.status
@@ -37,11 +37,13 @@ export function NewChat(): ReactNode {
     (chat) => isExistingUser(chat) && matchesQuery(chat, query.trim()),
   )
   const phone = query.trim()
-  const isNumber =
-    !IS_ELEMENT && /^[\s\d+()/.-]+$/.test(query) && phone.replace(/\D/g, '').length >= DIGITS_MIN
+  const isPhoneNumber =
+    !IS_ELEMENT &&
+    /^[\s\d+()/.-]+$/.test(query) &&
+    phone.replace(/\D/g, '').length >= LOOKUP_DIGITS_MIN
   // biome-ignore lint/correctness/useExhaustiveDependencies: `action` changes on every render
   useEffect(() => {
-    if (!isNumber) return action.clear()
+    if (!isPhoneNumber) return action.clear()
     const timer = setTimeout(() => {
       action.run(async () => {
         const [contact] = await roost.findContacts([phone])
@@ -49,7 +51,7 @@ export function NewChat(): ReactNode {
       })
     }, LOOKUP_DEBOUNCE_MS)
     return () => clearTimeout(timer)
-  }, [roost, isNumber, phone])
+  }, [roost, isPhoneNumber, phone])
   const user = lookup?.phone === phone ? lookup.user : undefined
   const users =
     user && !matchingChats.some((chat) => chat.id === user)
@@ -67,7 +69,7 @@ export function NewChat(): ReactNode {
         input={{ autoFocus: true, autoComplete: 'off', onKeyDown }}
       />
       <ErrorMessage text={action.error} />
-      {phone && !isNumber && users.length === 0 && <p className="hint">{strings.noResults}</p>}
+      {phone && !isPhoneNumber && users.length === 0 && <p className="hint">{strings.noResults}</p>}
       {!phone && (
         <ul className="rows">
           <Row icon="people" name={strings.newGroup} href={panelPath('group')} />
@@ -168,7 +170,7 @@ export function NewGroup(): ReactNode {
       replaceRoute(chatPath(group))
     })
   }
-  const create = (
+  const createButton = (
     <button
       type="submit"
       form="group"
@@ -179,7 +181,7 @@ export function NewGroup(): ReactNode {
     </button>
   )
   return (
-    <Panel title={strings.newGroup} backTo={panelPath('new')} footer={create}>
+    <Panel title={strings.newGroup} backTo={panelPath('new')} footer={createButton}>
       <form id="group" onSubmit={submit}>
         <Field
           label={strings.groupName}

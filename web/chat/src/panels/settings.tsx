@@ -25,7 +25,7 @@ import {
   enableNotifications,
   hasPushSubscription,
 } from '../notifications'
-import { deviceLinkUrl, navigateBack, panelPath, type PanelName as RoomName } from '../routes'
+import { deviceLinkUrl, navigateBack, type PanelName, panelPath } from '../routes'
 import { SignOutDialog } from './sign_out'
 
 export function Settings(): ReactNode {
@@ -38,10 +38,10 @@ export function Settings(): ReactNode {
     (roost) => roost.accounts.getProfile({ user: me }),
     affectsChat(me),
   )
-  const cached = useChat(me)?.profile
-  const { name = '', avatar } = profile ?? cached ?? {}
+  const cachedProfile = useChat(me)?.profile
+  const { name = '', avatar } = profile ?? cachedProfile ?? {}
   const saveProfile = (
-    saveProfile: { name: string } | { avatar: Uint8Array<ArrayBuffer>; avatarType: string },
+    changes: { name: string } | { avatar: Uint8Array<ArrayBuffer>; avatarType: string },
   ): void =>
     action.run(async () => {
       // `setProfile` replaces the whole profile, so read the current one first. If the read fails,
@@ -54,11 +54,11 @@ export function Settings(): ReactNode {
         avatarType,
         contactsOnly,
         isUnlisted,
-        ...saveProfile,
+        ...changes,
       })
       roost.refreshProfile(me)
     })
-  const panelRow = (icon: string, name: string, panel: RoomName): ReactNode => (
+  const panelRow = (icon: string, name: string, panel: PanelName): ReactNode => (
     <Row icon={icon} name={name} href={panelPath(panel)} />
   )
   return (
@@ -135,7 +135,10 @@ function Notifications(): ReactNode {
   )
 }
 
-/** The server counts days in UTC. Noon UTC falls on the same date in nearly all time zones. */
+/**
+ * Formats a number of days since the epoch, which the server counts in UTC. Uses noon UTC, because
+ * it falls on the same date in nearly all time zones.
+ */
 const formatUtcDay = (days: number): string => formatDay((days + 0.5) * 86_400_000)
 
 const OfflineHint = (): ReactNode =>
@@ -144,7 +147,7 @@ const OfflineHint = (): ReactNode =>
 export function Devices(): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
-  const [removing, setRemoving] = useState<string>()
+  const [deviceToRemove, setDeviceToRemove] = useState<string>()
   const devices = useQuery(
     'devices',
     async (roost) => (await roost.accounts.listDevices({})).devices,
@@ -152,6 +155,7 @@ export function Devices(): ReactNode {
   const remove = (name: string): void =>
     action.run(async () => {
       await roost.accounts.removeDevice({ name })
+      // An empty update emits `changed`, which refetches the device list.
       await roost.updateChat(roost.account?.user ?? '', {})
     })
   return (
@@ -167,19 +171,21 @@ export function Devices(): ReactNode {
             subtitle={
               isCaller ? strings.thisBrowser : strings.lastActive(formatUtcDay(lastSeenDay))
             }
-            onPress={isCaller ? undefined : () => setRemoving(name)}
+            onPress={isCaller ? undefined : () => setDeviceToRemove(name)}
           />
         ))}
       </ul>
       <ul className="rows">
         {!IS_ELEMENT && <Row icon="plus" name={strings.linkDevice} href={panelPath('link')} />}
       </ul>
-      {removing && (
+      {deviceToRemove && (
         <ConfirmDialog
-          title={strings.removeDevice(removing)}
+          title={strings.removeDevice(deviceToRemove)}
           text={strings.removeDeviceHint}
-          onClose={() => setRemoving(undefined)}
-          actions={[{ text: strings.remove, isDestructive: true, onPress: () => remove(removing) }]}
+          onClose={() => setDeviceToRemove(undefined)}
+          actions={[
+            { text: strings.remove, isDestructive: true, onPress: () => remove(deviceToRemove) },
+          ]}
           cancelLabel={strings.keep}
         />
       )}
@@ -199,12 +205,13 @@ export function LinkDevice(): ReactNode {
   // A link code is single-use. Once it is used, go back to the device list, which shows the new
   // device.
   useEffect(() => {
-    const openedMs = Date.now()
+    const openedAtMs = Date.now()
     return roost.subscribe(async (event) => {
       const [last] = affectsChat(SYSTEM_CHAT)(event) ? await roost.getMessages(SYSTEM_CHAT, 1) : []
-      const isAdded =
+      const isDeviceAdded =
         last?.content.type === 'account' && last.content.change.type === 'device-added'
-      if (isAdded && last.sortKey >= openedMs * 1000) navigateBack(panelPath('devices'))
+      // Sort keys are based on the time in microseconds.
+      if (isDeviceAdded && last.sortKey >= openedAtMs * 1000) navigateBack(panelPath('devices'))
     })
   }, [roost])
   return (
@@ -244,6 +251,7 @@ export function RegistrationLock(): ReactNode {
         hasLock ? { lock: '', current: code } : { lock: code, current: '' },
       )
       setCode('')
+      // An empty update emits `changed`, which refetches the lock state.
       await roost.updateChat(roost.account?.user ?? '', {})
     })
   }

@@ -23,7 +23,7 @@ export function SignOutDialog({ onClose }: { onClose: () => void }): ReactNode {
   const action = useAsyncAction()
   const [isClosed, setClosed] = useState(false)
   const isOffline = ['offline', 'connecting'].includes(useConnection().type)
-  const pendingCount = useQuery('waiting', (roost) => roost.pendingCount())
+  const pendingCount = useQuery('pendingCount', (roost) => roost.pendingCount())
   if (action.error)
     return (
       <ConfirmDialog

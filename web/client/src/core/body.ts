@@ -35,10 +35,10 @@ const SIDE_MAX = 65_535
 const NAME_LENGTH_MAX = 255
 
 /** Converts an outbox row to the message that the session sends. */
-export function toOutgoing({ original: _, relatesTo, ...queued }: OutboxRow): OutgoingMessage {
-  if (!relatesTo) return queued
+export function toOutgoing({ original: _, relatesTo, ...message }: OutboxRow): OutgoingMessage {
+  if (!relatesTo) return message
   return {
-    ...queued,
+    ...message,
     relatesTo: create(ReferenceSchema, { ...relatesTo, messageRef: toWire(relatesTo.messageRef) }),
   }
 }
@@ -88,8 +88,8 @@ export function encodeBody(content: Content): { kind: Kind; body: Uint8Array } {
 }
 
 /**
- * Returns the text of a message, or the caption or name of its file. Empty for an image without a
- * caption and for other content.
+ * Returns the text of a message, or the caption or name of its file. Returns an empty string for an
+ * image without a caption and for content that is neither text nor a file.
  */
 export function getText(content: Content): string {
   if (content.type === 'text') return content.text
@@ -152,11 +152,11 @@ const collapseInvisible = (run: string): string =>
 
 /** Strips the characters and padding that could disguise a file's extension. */
 function safeFileName(name: string): string {
-  const truncated =
+  const truncatedName =
     name.length > NAME_LENGTH_MAX
       ? `${name.slice(0, NAME_LENGTH_MAX - 41)}…${name.slice(-40)}`
       : name
-  return truncated
+  return truncatedName
     .replace(/[\p{Cc}\p{Bidi_Control}/\\]/gu, '_')
     .replace(INVISIBLE, collapseInvisible)
     .replace(/(?<![ .])[ .]+$/, '')

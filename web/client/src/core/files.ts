@@ -18,8 +18,8 @@ const AUTO_DOWNLOAD_BYTES_MAX = 16 << 20
 const UNREAD_BYTES_MAX = 64 << 20
 
 /**
- * Queues the image of a received message for download, unless it is in a message request or from a
- * blocked user.
+ * Queues the image of a received message for download, unless it exceeds the size limits, is part
+ * of a message request, or comes from a blocked user.
  */
 export async function maybeAutoDownload(
   tx: WriteTransaction,
@@ -54,11 +54,15 @@ export function enqueueDownload(
 export async function applyReupload(
   tx: WriteTransaction,
   { chat, sortKey, content }: Message,
-  resent: Content,
+  resentContent: Content,
 ): Promise<Content> {
-  if (content.type !== 'file' || resent.type !== 'file' || resent.file.id === content.file.id)
+  if (
+    content.type !== 'file' ||
+    resentContent.type !== 'file' ||
+    resentContent.file.id === content.file.id
+  )
     return content
-  const { owner, id, isExpired } = resent.file
+  const { owner, id, isExpired } = resentContent.file
   if (isExpired) return content
   const file = { ...content.file, id, isExpired }
   if (file.isDownloaded) tx.put('transfers', { chat, sortKey, type: 'release', owner, id })
@@ -104,7 +108,7 @@ export async function recordUploadDone(
   tx.delete('transfers', [chat, sortKey])
 }
 
-/** Stores a downloaded file and queues its release on the server. */
+/** Stores a downloaded file, and queues a request that lets the server release its copy. */
 export async function recordDownloadDone(
   tx: WriteTransaction,
   transfer: Transfer,
@@ -135,8 +139,8 @@ export async function recordTransferFailed(
   const message = await messageForTransfer(tx, transfer)
   if (message?.content.type !== 'file') return
   tx.delete('transfers', [transfer.chat, transfer.sortKey])
-  // If a file cannot be uploaded again after a restore, its message is still resent, without the
-  // file.
+  // If a file cannot be uploaded again after a restore, its message is still resent, although the
+  // file may be missing from the server.
   if (transfer.type === 'upload' && (await tx.get('outbox', [transfer.chat, transfer.sortKey])))
     return
   const { file } = message.content

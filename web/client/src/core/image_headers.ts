@@ -1,7 +1,7 @@
 /**
- * Image header parsing. A small file can decode to gigabytes, so no image from another user reaches
- * a decoder until its real dimensions are known. The declared MIME type and dimensions are ignored,
- * as they are by browsers.
+ * Image header parsing. A small file can decode to gigabytes, so an image from another user is not
+ * decoded until its real dimensions are known. Like a browser, this module ignores the MIME type
+ * and dimensions that the sender declares.
  */
 
 import { imageDimensionsFromData } from 'image-dimensions'
@@ -31,14 +31,14 @@ export function readImageHeader(bytes: Uint8Array, pixelsMax: number): ImageHead
   const type = `image/${format}`
   if (!IMAGE_TYPES.includes(type) || width * height === 0 || width * height > pixelsMax)
     return undefined
-  if (format === 'jpeg' && !hasRegularSegments(bytes)) return undefined
+  if (format === 'jpeg' && !hasWellFormedSegments(bytes)) return undefined
   if (format === 'gif' && !framesFit(bytes, width, height)) return undefined
   return { type, width, height }
 }
 
 /**
- * Returns a copy of a thumbnail or avatar if it is safe to display. It is copied because decoded
- * bytes are a view into their frame.
+ * Returns a copy of a thumbnail or avatar if it is safe to display. It is copied because a decoded
+ * protobuf field is a view into the whole received frame.
  */
 export function safeThumbnail(bytes: Uint8Array): Uint8Array | undefined {
   const type = readImageHeader(bytes, PIXELS_MAX.thumbnail)?.type
@@ -57,8 +57,8 @@ export function safeThumbnail(bytes: Uint8Array): Uint8Array | undefined {
  */
 export function imageName(name: string, type: string): string {
   const extension = type === 'image/jpeg' ? 'jpg' : type.slice('image/'.length)
-  const declared = name.toLowerCase().replace(/\.jpeg$/, '.jpg')
-  return declared.endsWith(`.${extension}`) ? name : `${name}.${extension}`
+  const normalizedName = name.toLowerCase().replace(/\.jpeg$/, '.jpg')
+  return normalizedName.endsWith(`.${extension}`) ? name : `${name}.${extension}`
 }
 
 const hasChunk = (bytes: Uint8Array, chunk: string): boolean =>
@@ -80,7 +80,7 @@ function readDimensions(bytes: Uint8Array): ReturnType<typeof imageDimensionsFro
  * Parsers differ in how they skip stray bytes and markers that lack a length, so a browser could
  * otherwise find different dimensions than we did.
  */
-function hasRegularSegments(bytes: Uint8Array): boolean {
+function hasWellFormedSegments(bytes: Uint8Array): boolean {
   for (let offset = 2; bytes[offset] === 0xff; ) {
     const [marker = 0, high = 0, low = 0] = bytes.subarray(offset + 1, offset + 4)
     if (marker < 0xc0 || (marker >= 0xd0 && marker <= 0xda)) return false

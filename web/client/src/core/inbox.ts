@@ -85,57 +85,58 @@ export async function applyEntries(
   const chats: string[] = []
   const staleReadMarks = new Set<string>()
   const incarnation = Number(frame.incarnation)
-  const stored = await getMetadata(tx, 'cursor')
-  const before = stored?.incarnation === incarnation ? stored : undefined
-  const previous = await getMetadata(tx, 'previousCursor')
-  const storedSeq = previous?.incarnation === incarnation ? previous.seq : 0
-  let last = before?.seq ?? 0
+  const storedCursor = await getMetadata(tx, 'cursor')
+  const oldCursor = storedCursor?.incarnation === incarnation ? storedCursor : undefined
+  const removedDeviceCursor = await getMetadata(tx, 'previousCursor')
+  const alreadyStoredSeq =
+    removedDeviceCursor?.incarnation === incarnation ? removedDeviceCursor.seq : 0
+  let lastSeq = oldCursor?.seq ?? 0
   for (const { seq, envelope } of frame.entries) {
-    if (seq <= last) continue
-    last = Number(seq)
-    if (last <= storedSeq) continue
+    if (seq <= lastSeq) continue
+    lastSeq = Number(seq)
+    if (lastSeq <= alreadyStoredSeq) continue
     const chat =
       envelope &&
       (await new EntryHandler(
         tx,
         account,
         envelope,
-        { incarnation, seq: last },
+        { incarnation, seq: lastSeq },
         nowMs,
         staleReadMarks,
       ).apply())
     if (chat) chats.push(chat)
   }
-  for (const range of frame.skipped) last = Math.max(last, Number(range.last))
-  for (const gap of findGaps(frame, Math.max(before?.seq ?? 0, storedSeq))) {
+  for (const range of frame.skipped) lastSeq = Math.max(lastSeq, Number(range.last))
+  for (const gap of findGaps(frame, Math.max(oldCursor?.seq ?? 0, alreadyStoredSeq))) {
     const isJump = gap.last - gap.first >= JUMP_SEQS_MIN
     await markContactsStale(tx, isJump)
     chats.push(await addGapNotice(tx, isJump, nowMs))
   }
-  const cursor = { incarnation, seq: last }
-  await storeCursor(tx, before, cursor)
+  const cursor = { incarnation, seq: lastSeq }
+  await storeCursor(tx, oldCursor, cursor)
   return { cursor, chats, staleReadMarks }
 }
 
 /**
  * Stores the cursor. If it jumped, also records the last seq before the jump, which the server
- * needs if a later restore discards the entries after the jump.
+ * needs in order to rewind this device if a later restore discards the entries after the jump.
  */
 export async function storeCursor(
   tx: WriteTransaction,
-  before: Cursor | undefined,
+  oldCursor: Cursor | undefined,
   cursor: Cursor,
 ): Promise<void> {
   setMetadata(tx, 'cursor', cursor)
-  if (!before || Math.abs(cursor.seq - before.seq) < JUMP_SEQS_MIN) return
+  if (!oldCursor || Math.abs(cursor.seq - oldCursor.seq) < JUMP_SEQS_MIN) return
   setMetadata(
     tx,
     'seqsBeforeJumps',
-    [before.seq, ...((await getMetadata(tx, 'seqsBeforeJumps')) ?? [])].slice(0, JUMPS_MAX),
+    [oldCursor.seq, ...((await getMetadata(tx, 'seqsBeforeJumps')) ?? [])].slice(0, JUMPS_MAX),
   )
 }
 
-/** Stores the server's contact entry for another user. */
+/** Stores the server's contact entry for another user, and returns that user's id. */
 export async function storeContact(
   tx: WriteTransaction,
   { user, isSubscribed, isPendingOut, isSubscriber, isPendingIn, isListed, groups }: Contact,
@@ -158,8 +159,9 @@ export async function storeContact(
 }
 
 /**
- * Marks contacts as stale after a gap in the queue. A jump may have rolled back a presence grant,
- * so the grant is reset to "never given" to keep it from appearing revoked.
+ * Marks contacts as stale after a gap in the queue. A jump means that the server may have lost a
+ * presence approval, so `isSubscriber` is unset. Otherwise the lost approval would look as if the
+ * user had revoked it.
  */
 async function markContactsStale(tx: WriteTransaction, isJump: boolean): Promise<void> {
   for (const profile of await tx.scan('profiles')) {
@@ -227,7 +229,7 @@ class EntryHandler {
     const { tx, envelope, queuePosition } = this
     const chat = await getOrCreateChat(tx, id, this.nowMs)
     const messageRef = envelope.messageRef ? fromWire(envelope.messageRef) : queuePosition
-    const origin = {
+    const dedupKey = {
       sentAtMs: Number(envelope.sentAtMs),
       chat: id,
       author: envelope.from,
@@ -236,7 +238,7 @@ class EntryHandler {
     }
     const duplicate = await tx.get(
       'dedup',
-      PRIMARY_KEYS.dedup.map((name) => origin[name]),
+      PRIMARY_KEYS.dedup.map((name) => dedupKey[name]),
     )
     if (duplicate) return this.#handleDuplicate(chat, duplicate.sortKey, content, messageRef)
     const message: Message = {
@@ -245,11 +247,14 @@ class EntryHandler {
       messageRef,
       queuePosition,
     }
-    tx.put('dedup', { ...origin, sortKey: message.sortKey })
+    tx.put('dedup', { ...dedupKey, sortKey: message.sortKey })
     if (relatesTo?.relation === Relation.REPLY) {
-      const quoted = await findReferenced(tx, id, this.account.user, relatesTo)
+      const quotedMessage = await findReferenced(tx, id, this.account.user, relatesTo)
       // Prefer the stored author, because the sender can name anyone in the reference.
-      message.reply = { author: quoted?.author ?? relatesTo.author, sortKey: quoted?.sortKey }
+      message.reply = {
+        author: quotedMessage?.author ?? relatesTo.author,
+        sortKey: quotedMessage?.sortKey,
+      }
     }
     if (this.#isOwn) {
       message.status = await resolveStatus(tx, message, messageRef, Status.ACCEPTED)
@@ -284,8 +289,8 @@ class EntryHandler {
   }
 
   /**
-   * Handles a message that was redelivered after a restore. The stored message takes the new ref.
-   * The old ref stays in the index, so existing references still resolve.
+   * Handles a message that was redelivered after a restore. The stored message is updated to the
+   * new ref. The old ref stays in the index, so existing references still resolve.
    */
   async #handleDuplicate(
     chat: Chat,
@@ -294,7 +299,7 @@ class EntryHandler {
     messageRef: Cursor,
   ): Promise<string> {
     const { tx, queuePosition } = this
-    const stored = await tx.get('messages', [chat.id, sortKey])
+    const storedMessage = await tx.get('messages', [chat.id, sortKey])
     if (!this.#isOwn && chat.lastIncoming) {
       tx.put('chats', {
         ...chat,
@@ -308,21 +313,21 @@ class EntryHandler {
       this.staleReadMarks.add(chat.id)
     }
     // A message that was deleted locally stays deleted.
-    if (stored?.id !== this.envelope.id) return chat.id
+    if (storedMessage?.id !== this.envelope.id) return chat.id
     const message: Message = {
-      ...stored,
+      ...storedMessage,
       messageRef,
       queuePosition,
-      content: await applyReupload(tx, stored, content),
+      content: await applyReupload(tx, storedMessage, content),
     }
-    if (this.#isOwn && stored.messageRef?.seq !== messageRef.seq) {
-      const status = stored.status?.type === 'expired' ? undefined : stored.status
+    if (this.#isOwn && storedMessage.messageRef?.seq !== messageRef.seq) {
+      const status = storedMessage.status?.type === 'expired' ? undefined : storedMessage.status
       Object.assign(message, {
         status: await resolveStatus(tx, { ...message, status }, messageRef, Status.ACCEPTED),
         isStatusUnknown: undefined,
       })
     }
-    if (message.content !== stored.content) await maybeAutoDownload(tx, chat, message)
+    if (message.content !== storedMessage.content) await maybeAutoDownload(tx, chat, message)
     tx.put('messages', message)
     await indexMessageRef(tx, message, messageRef)
     return chat.id
@@ -382,22 +387,22 @@ class EntryHandler {
     const { group, by, added, removed, name, onlyAdminsPost } = notice
     const { tx, account } = this
     const chat = await getOrCreateChat(tx, group, this.nowMs)
-    // Expire the profile so that the avatar is refetched.
+    // Mark the cached profile as outdated, so that the avatar is refetched.
     if (name)
       tx.put('profiles', { ...(await tx.get('profiles', group)), id: group, name, fetchedAtMs: 0 })
-    const isInvited =
+    const isNewMember =
       added.includes(account.user) && (chat.lastSortKey === undefined || chat.hasLeft)
-    if (isInvited && by !== account.user) {
+    if (isNewMember && by !== account.user) {
       if (await this.#isStranger(by)) Object.assign(chat, { isMessageRequest: true, addedBy: by })
-      // A contact added the user to a group whose request they had declined.
+      // A contact re-added the user to a group that the user had left or declined.
       else if (chat.hasLeft)
         Object.assign(chat, { isMessageRequest: false, isArchived: false, addedBy: undefined })
     }
-    if (!isInvited && by !== account.user) requireConsent(chat)
+    if (!isNewMember && by !== account.user) requireConsent(chat)
     chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))
-    const isPostingChanged = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
+    const postingRuleChanged = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
     const change: GroupChange = { by, added, removed, name: changedName(notice) }
-    if (isPostingChanged) change.onlyAdminsPost = chat.onlyAdminsPost = onlyAdminsPost
+    if (postingRuleChanged) change.onlyAdminsPost = chat.onlyAdminsPost = onlyAdminsPost
     return appendMessage(tx, chat, this.#buildMessage(chat, by, { type: 'group', change }))
   }
 
@@ -450,12 +455,12 @@ function appendMessage(tx: WriteTransaction, chat: Chat, message: Message): stri
 }
 
 /**
- * Returns the skipped ranges above `after` that this device should have received. Copies of its own
- * messages do not count.
+ * Returns the skipped ranges above `afterSeq` that this device should have received. Ranges that
+ * held only copies of this device's own messages are not gaps.
  */
-function findGaps({ skipped, own }: Entries, after: number): Entries['skipped'] {
+function findGaps({ skipped, own }: Entries, afterSeq: number): Entries['skipped'] {
   return skipped.filter(
-    ({ first, last }) => last > after && !own.some((range) => range.first === first),
+    ({ first, last }) => last > afterSeq && !own.some((range) => range.first === first),
   )
 }
 
@@ -527,8 +532,8 @@ async function handleUndelivered(
 }
 
 /**
- * Handles a read mark from another of the user's devices. Only messages after the mark stay unread,
- * and this device does not need to send its own mark for the earlier ones.
+ * Handles a read mark from another of the user's devices. Only messages after that position stay
+ * unread, and this device does not need to report the earlier ones as read.
  */
 async function handleReadOnOtherDevice(
   tx: WriteTransaction,
@@ -536,10 +541,10 @@ async function handleReadOnOtherDevice(
 ): Promise<string | undefined> {
   const chat = await tx.get('chats', from)
   if (!chat?.lastIncoming || !upTo) return undefined
-  const mark = fromWire(upTo)
+  const readPosition = fromWire(upTo)
   let unread = 0
   for await (const { queuePosition, isOwn } of newestFirst(tx, from)) {
-    if (unread === chat.unread || (queuePosition && covers(mark, queuePosition))) break
+    if (unread === chat.unread || (queuePosition && covers(readPosition, queuePosition))) break
     if (queuePosition && !isOwn) unread += 1
   }
   // Another device marks a group as read only after the user has accepted it.
@@ -547,14 +552,15 @@ async function handleReadOnOtherDevice(
   tx.put('chats', {
     ...chat,
     unread,
-    readUpTo: covers(mark, chat.lastIncoming.queuePosition)
+    readUpTo: covers(readPosition, chat.lastIncoming.queuePosition)
       ? chat.lastIncoming.sortKey
       : chat.readUpTo,
   })
   return from
 }
 
+/** Returns the group's name if the notice does not change the members, roles or avatar. */
 function changedName(notice: GroupNotice): string | undefined {
-  const isOnlyName = notice.added.length + notice.removed.length + notice.roles.length === 0
-  return isOnlyName && !notice.hasNewAvatar ? notice.name : undefined
+  const isRename = notice.added.length + notice.removed.length + notice.roles.length === 0
+  return isRename && !notice.hasNewAvatar ? notice.name : undefined
 }

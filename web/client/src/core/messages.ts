@@ -18,7 +18,10 @@ import {
 } from './store.js'
 
 const PAGE_SIZE = 100
-/** The longest emoji has 15 code units. Longer reactions are ignored. */
+/**
+ * Maximum length of a reaction, in UTF-16 code units; longer ones are ignored. The longest emoji
+ * has 15 code units.
+ */
 const EMOJI_LENGTH_MAX = 32
 /**
  * Matches pictographs, keycaps, flags and their modifiers (Unicode TS #51). Reactions are displayed
@@ -38,8 +41,8 @@ export async function getOrCreateChat(
 }
 
 /**
- * Returns the sort key for a chat's next message. Keys are in microseconds, so that several tabs
- * can write concurrently.
+ * Returns the sort key for a chat's next message. Keys are timestamps in microseconds, which leaves
+ * room for several tabs to write in the same millisecond.
  */
 export function nextSortKey(chat: Chat, nowMs: number): number {
   // Stay above every key that the chat still refers to, even if its message has been deleted.
@@ -74,19 +77,19 @@ export async function* newestFirst(
 /** Deletes a message on this device only. */
 export async function deleteMessage(
   tx: WriteTransaction,
-  id: string,
+  chatId: string,
   sortKey: number,
 ): Promise<void> {
-  const message = await tx.get('messages', [id, sortKey])
+  const message = await tx.get('messages', [chatId, sortKey])
   if (!message) return
   await deleteFile(tx, message)
-  tx.delete('outbox', [id, sortKey])
-  tx.delete('messages', [id, sortKey])
+  tx.delete('outbox', [chatId, sortKey])
+  tx.delete('messages', [chatId, sortKey])
   if (message.messageRef)
-    tx.delete('messageRefs', messageRefKey(id, message.isOwn, message.messageRef))
-  const chat = await tx.get('chats', id)
+    tx.delete('messageRefs', messageRefKey(chatId, message.isOwn, message.messageRef))
+  const chat = await tx.get('chats', chatId)
   if (chat?.lastSortKey !== sortKey) return
-  const { value: last } = await newestFirst(tx, id).next()
+  const { value: last } = await newestFirst(tx, chatId).next()
   tx.put('chats', { ...chat, lastSortKey: last?.sortKey })
 }
 
@@ -96,9 +99,9 @@ export async function indexMessageRef(
   { chat, sortKey, isOwn }: Message,
   messageRef: Cursor,
 ): Promise<void> {
-  const existing = await tx.get('messageRefs', messageRefKey(chat, isOwn, messageRef))
+  const indexRow = await tx.get('messageRefs', messageRefKey(chat, isOwn, messageRef))
   tx.put('messageRefs', { chat, side: sideOf(chat, isOwn), ...messageRef, sortKey })
-  for (const revision of existing?.pendingRevisions ?? [])
+  for (const revision of indexRow?.pendingRevisions ?? [])
     await applyRevision(tx, chat, sortKey, revision)
 }
 
@@ -112,19 +115,19 @@ export async function handleRevision(
 ): Promise<void> {
   const isOwn = relatesTo.author === me
   const messageRef = await resolveIncarnation(tx, chat, isOwn, relatesTo.messageRef)
-  const existing = await tx.get('messageRefs', messageRefKey(chat, isOwn, messageRef))
-  if (existing?.sortKey !== undefined) return applyRevision(tx, chat, existing.sortKey, revision)
+  const indexRow = await tx.get('messageRefs', messageRefKey(chat, isOwn, messageRef))
+  if (indexRow?.sortKey !== undefined) return applyRevision(tx, chat, indexRow.sortKey, revision)
   // A reaction to an outgoing message can arrive before that message's send response.
-  const [pending] = await tx.scan('outbox', { first: [chat], last: [chat, Infinity], limit: 1 })
-  if (!isOwn || !pending) return
-  const others = (existing?.pendingRevisions ?? []).filter(
+  const [outboxRow] = await tx.scan('outbox', { first: [chat], last: [chat, Infinity], limit: 1 })
+  if (!isOwn || !outboxRow) return
+  const otherRevisions = (indexRow?.pendingRevisions ?? []).filter(
     ({ by, relation }) => by !== revision.by || relation !== revision.relation,
   )
   tx.put('messageRefs', {
     chat,
     side: sideOf(chat, isOwn),
     ...messageRef,
-    pendingRevisions: [...others, revision],
+    pendingRevisions: [...otherRevisions, revision],
   })
 }
 
@@ -168,13 +171,11 @@ export async function findReferenced(
   relatesTo: RelatesTo,
 ): Promise<Message | undefined> {
   const isOwn = relatesTo.author === me
-  const messageRef = await tx.get(
+  const indexRow = await tx.get(
     'messageRefs',
     messageRefKey(chat, isOwn, await resolveIncarnation(tx, chat, isOwn, relatesTo.messageRef)),
   )
-  return messageRef?.sortKey === undefined
-    ? undefined
-    : tx.get('messages', [chat, messageRef.sortKey])
+  return indexRow?.sortKey === undefined ? undefined : tx.get('messages', [chat, indexRow.sortKey])
 }
 
 /** Returns the primary key of a `messageRefs` row. */
@@ -186,7 +187,7 @@ export function messageRefKey(
   return [chat, sideOf(chat, isOwn), incarnation, seq]
 }
 
-/** In a reference, incarnation 0 means the current incarnation. */
+/** Replaces incarnation 0, which in a reference means "current", with the latest known one. */
 async function resolveIncarnation(
   tx: ReadTransaction,
   chat: string,
@@ -204,6 +205,7 @@ async function resolveIncarnation(
   return { ...messageRef, incarnation: last?.incarnation ?? 0 }
 }
 
+/** See `MessageRefRow.side`. */
 function sideOf(chat: string, isOwn: boolean): 0 | 1 {
   return isOwn && !isGroup(chat) ? 1 : 0
 }

@@ -47,7 +47,9 @@ export class SignedOutError extends Error {
   }
 }
 
-/** A file to send, held in memory because WebKit cannot store a `Blob` in private mode. */
+/**
+ * A file to send. The content is a byte array because WebKit cannot store a `Blob` in private mode.
+ */
 export interface FileDraft {
   type: 'file'
   bytes: Uint8Array
@@ -59,6 +61,7 @@ export interface FileDraft {
   /** Image dimensions in pixels. */
   width?: number
   height?: number
+  /** The caption. */
   text?: string
   replyTo?: Message
 }
@@ -150,7 +153,8 @@ export async function enqueueResend(
 }
 
 /**
- * Stores the send times of messages. Returns those that the user has not deleted in the meantime.
+ * Stores the send times of messages. Returns the messages that the user has not deleted in the
+ * meantime.
  */
 export async function storeSendTimes(
   tx: WriteTransaction,
@@ -158,9 +162,9 @@ export async function storeSendTimes(
 ): Promise<OutgoingMessage[]> {
   const remaining: OutgoingMessage[] = []
   for (const message of messages) {
-    const queued = await tx.get('outbox', [message.to, message.sortKey])
-    if (queued?.id !== message.id) continue
-    tx.put('outbox', { ...queued, sentAtMs: message.sentAtMs })
+    const row = await tx.get('outbox', [message.to, message.sortKey])
+    if (row?.id !== message.id) continue
+    tx.put('outbox', { ...row, sentAtMs: message.sentAtMs })
     remaining.push(message)
   }
   return remaining
@@ -175,22 +179,22 @@ export async function applySendResponse(
   response: SendResponse,
   acceptedAtMs: number,
 ): Promise<void> {
-  const queued = await tx.get('outbox', [to, sortKey])
-  if (queued?.id !== id) return
+  const row = await tx.get('outbox', [to, sortKey])
+  if (row?.id !== id) return
   tx.delete('outbox', [to, sortKey])
   if (response.status === Status.REJECTED)
-    return handleRejection(tx, queued, response.error?.code ?? Code.INTERNAL)
-  const messageRef = response.messageRef ? fromWire(response.messageRef) : queued.statusOf
+    return handleRejection(tx, row, response.error?.code ?? Code.INTERNAL)
+  const messageRef = response.messageRef ? fromWire(response.messageRef) : row.statusOf
   const lastRemoval =
     messageRef && isGroup(to) ? { ...messageRef, seq: Number(response.lastRemovalSeq) } : undefined
-  if (!queued.statusOf)
+  if (!row.statusOf)
     tx.put('accepted', {
       acceptedAtMs,
       to,
       sortKey,
       id,
-      sentAtMs: queued.sentAtMs,
-      relatesTo: queued.relatesTo,
+      sentAtMs: row.sentAtMs,
+      relatesTo: row.relatesTo,
       lastRemoval,
     })
   const message = await tx.get('messages', [to, sortKey])
@@ -200,7 +204,7 @@ export async function applySendResponse(
     ...message,
     messageRef,
     status,
-    sentAtMs: queued.sentAtMs,
+    sentAtMs: row.sentAtMs,
     isStatusUnknown: undefined,
   })
   await indexMessageRef(tx, message, messageRef)
@@ -216,18 +220,18 @@ export async function abandonInFlight(
   tx: WriteTransaction,
   { user: author, device }: Account,
 ): Promise<void> {
-  const [accepted, pending] = [await tx.scan('accepted'), await tx.scan('outbox')]
-  for (const { to: chat, sortKey, id, sentAtMs } of [...accepted, ...pending]) {
+  const [acceptedMessages, outboxRows] = [await tx.scan('accepted'), await tx.scan('outbox')]
+  for (const { to: chat, sortKey, id, sentAtMs } of [...acceptedMessages, ...outboxRows]) {
     if (sentAtMs) tx.put('dedup', { sentAtMs, chat, author, device, id, sortKey })
   }
-  for (const { acceptedAtMs, to, sortKey } of accepted)
+  for (const { acceptedAtMs, to, sortKey } of acceptedMessages)
     tx.delete('accepted', [acceptedAtMs, to, sortKey])
-  for (const queued of pending.filter(({ sentAtMs }) => sentAtMs)) {
-    tx.delete('outbox', [queued.to, queued.sortKey])
-    const message = await tx.get('messages', [queued.to, queued.sortKey])
+  for (const row of outboxRows.filter(({ sentAtMs }) => sentAtMs)) {
+    tx.delete('outbox', [row.to, row.sortKey])
+    const message = await tx.get('messages', [row.to, row.sortKey])
     if (message?.status?.type === 'queued')
       tx.put('messages', { ...message, status: { type: 'unknown' } })
-    else await handleRejection(tx, queued, Code.ID_TOO_OLD)
+    else await handleRejection(tx, row, Code.ID_TOO_OLD)
   }
 }
 
@@ -238,7 +242,7 @@ async function enqueueRevision(
   key: Pick<OutboxRow, 'sortKey' | 'id' | 'to'>,
   draft: Exclude<Draft, { type: 'text' }>,
 ): Promise<void> {
-  const target = draft.type === 'reaction' ? draft.target : draft.target
+  const { target } = draft
   const text = draft.type === 'reaction' ? draft.emoji : draft.type === 'edit' ? draft.text : ''
   const original = await tx.get('messages', [key.to, target.sortKey])
   const relatesTo = referenceTo(RELATIONS[draft.type], original ?? target)
@@ -254,8 +258,9 @@ async function handleRejection(
 ): Promise<void> {
   const message = await tx.get('messages', [to, original?.sortKey ?? sortKey])
   if (!message || statusOf) return
-  // The message was resent after a restore. If its id is too old to resend, the restored cluster
-  // may still have it, so query its status. Any other rejection means that the message is lost.
+  // The message was resent after a restore. If its id was rejected as too old, the restored cluster
+  // may still have the message, so query its status. Any other rejection means that the message is
+  // lost.
   if (isResend)
     return code === Code.ID_TOO_OLD
       ? enqueueStatusQuery(tx, message)

@@ -1,6 +1,6 @@
 /**
- * Delivery status of outgoing messages. A status never regresses and never exceeds what the server
- * reported.
+ * Delivery status of outgoing messages. A status never moves backward, and never advances beyond
+ * what the server has reported.
  *
  * A receipt can arrive before this device learns the message's ref, either from the send response
  * or from a copy of another device's message. Receipts are therefore applied to stored messages and
@@ -120,16 +120,16 @@ async function applyReceipt(
   for (const range of ranges)
     await applyRange(tx, { ...queue, receiptType, ...toNumberRange(range) })
   if (upToSeq === 0n) return
-  const delivered = Math.max(
+  const deliveredUpTo = Math.max(
     await getWatermark(tx, { ...queue, receiptType: 'delivered' }),
     await getWatermark(tx, { ...queue, receiptType: 'read' }),
   )
   for (const { first, last } of lost.map(toNumberRange)) {
-    if (last > delivered)
+    if (last > deliveredUpTo)
       await applyRange(tx, {
         ...queue,
         receiptType: 'expired',
-        first: Math.max(first, delivered + 1),
+        first: Math.max(first, deliveredUpTo + 1),
         last,
       })
   }
@@ -139,6 +139,7 @@ async function applyReceipt(
 async function applyRange(tx: WriteTransaction, receiptRange: ReceiptRange): Promise<void> {
   const messages = await messagesInRange(tx, receiptRange)
   for (const message of messages) advanceStatus(tx, message, receiptRange.receiptType)
+  // Keep the range if it has seqs that do not match a stored message yet.
   if (messages.length <= receiptRange.last - receiptRange.first)
     tx.put('receiptRanges', receiptRange)
 }
@@ -148,10 +149,10 @@ async function applyWatermark(
   receiptRange: ReceiptRange,
   lost: Range[],
 ): Promise<void> {
-  const before = await getWatermark(tx, receiptRange)
-  if (receiptRange.last <= before) return
+  const oldWatermark = await getWatermark(tx, receiptRange)
+  if (receiptRange.last <= oldWatermark) return
   const isLost = (seq = 0): boolean => lost.some(({ first, last }) => first <= seq && seq <= last)
-  for (const message of await messagesInRange(tx, { ...receiptRange, first: before + 1 })) {
+  for (const message of await messagesInRange(tx, { ...receiptRange, first: oldWatermark + 1 })) {
     if (!message.isStatusUnknown && !isLost(message.messageRef?.seq))
       advanceStatus(tx, message, receiptRange.receiptType)
   }
@@ -179,7 +180,7 @@ async function getWatermark(
 }
 
 /**
- * Returns this user's stored messages in a range. Messages that are being resent after a restore
+ * Returns the stored outgoing messages in a range. Messages that are being resent after a restore
  * are excluded, because their old refs are no longer valid.
  */
 async function messagesInRange(

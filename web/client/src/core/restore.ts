@@ -1,5 +1,5 @@
 /**
- * Resends what a cluster lost when it was restored from a backup.
+ * Resends the messages that a cluster lost when it was restored from a backup.
  *
  * Messages keep their ids and send times, so the server deduplicates those that the backup contains
  * and recipients deduplicate the rest. Bodies are rebuilt from the current state of the chat, so
@@ -37,30 +37,33 @@ export async function applyWelcome(
   await pruneExpired(tx, welcome)
   if (welcome.rewindTo)
     await storeCursor(tx, await getMetadata(tx, 'cursor'), fromWire(welcome.rewindTo))
-  const known = (await getMetadata(tx, 'restores')) ?? []
-  const current = welcome.restores.map(({ id, backupMs }) => ({
+  const knownRestores = (await getMetadata(tx, 'restores')) ?? []
+  const serverRestores = welcome.restores.map(({ id, backupMs }) => ({
     id: String(id),
     backupMs: Number(backupMs),
   }))
   // Compare in both directions: a restore that we have seen disappears from the server's list if
   // the cluster was later restored from a backup taken before it.
-  const changed = [...difference(current, known), ...difference(known, current)]
-  if (changed.length === 0) return false
-  setMetadata(tx, 'restores', current)
+  const changedRestores = [
+    ...difference(serverRestores, knownRestores),
+    ...difference(knownRestores, serverRestores),
+  ]
+  if (changedRestores.length === 0) return false
+  setMetadata(tx, 'restores', serverRestores)
   // The previous cursor may point to an entry that the restore discarded.
   tx.delete('metadata', 'previousCursor')
-  // This is the first session with the restored cluster, so every stored response predates the
+  // This is the first session with the restored cluster, so every stored send response predates the
   // restore. There is no need to use `restoredMs` as an upper bound on what to resend.
   await resendSince(
     tx,
     me,
-    Math.min(...changed.map(({ backupMs }) => backupMs)) - CLOCK_SKEW_MARGIN_MS,
+    Math.min(...changedRestores.map(({ backupMs }) => backupMs)) - CLOCK_SKEW_MARGIN_MS,
   )
   // The restored cluster may reuse seqs that old receipts already cover, so discard those receipts.
-  for (const mark of await tx.scan('receiptRanges'))
+  for (const range of await tx.scan('receiptRanges'))
     tx.delete(
       'receiptRanges',
-      PRIMARY_KEYS.receiptRanges.map((name) => mark[name]),
+      PRIMARY_KEYS.receiptRanges.map((name) => range[name]),
     )
   // Read marks sent after the backup were lost too, so send them again.
   for (const chat of await tx.scan('chats')) tx.put('chats', { ...chat, readUpTo: undefined })
@@ -77,29 +80,29 @@ export async function listSendable(
   me: string,
   range: KeyRange,
 ): Promise<OutboxRow[]> {
-  const ready: OutboxRow[] = []
+  const sendableRows: OutboxRow[] = []
   const blockedChats = new Set<string>()
   const uploads = (await tx.scan('transfers', range)).filter(({ type }) => type === 'upload')
-  for (const queued of await tx.scan('outbox', range)) {
-    const { to, sortKey, relatesTo, statusOf } = queued
+  for (const row of await tx.scan('outbox', range)) {
+    const { to, sortKey, relatesTo, statusOf } = row
     if (blockedChats.has(to)) continue
     const target = relatesTo && (await findReferenced(tx, to, me, relatesTo))
-    const awaitsTarget =
+    const waitsForTarget =
       target && target.sortKey < sortKey && (await tx.get('outbox', [to, target.sortKey]))?.isResend
     const waitsForFile = uploads.some((upload) => upload.chat === to && upload.sortKey <= sortKey)
     // Revisions and status queries do not appear as messages in the chat, so they can be sent ahead
     // of a new file that is still uploading.
-    const isRevision =
+    const canSkipUploads =
       statusOf !== undefined || (relatesTo !== undefined && relatesTo.relation !== Relation.REPLY)
-    if (awaitsTarget || (waitsForFile && queued.isResend)) blockedChats.add(to)
-    else if (!waitsForFile || isRevision)
-      ready.push(
+    if (waitsForTarget || (waitsForFile && row.isResend)) blockedChats.add(to)
+    else if (!waitsForFile || canSkipUploads)
+      sendableRows.push(
         target?.messageRef && relatesTo
-          ? { ...queued, relatesTo: { ...relatesTo, messageRef: target.messageRef } }
-          : queued,
+          ? { ...row, relatesTo: { ...relatesTo, messageRef: target.messageRef } }
+          : row,
       )
   }
-  return ready
+  return sendableRows
 }
 
 function difference<Restore extends { id: string }>(
@@ -135,19 +138,19 @@ async function pruneExpired(
 }
 
 async function resendSince(tx: WriteTransaction, me: string, sinceMs: number): Promise<void> {
-  const accepted = await tx.scan('accepted', { first: [sinceMs] })
-  const deleted = new Set<string | undefined>()
-  for (const { to, relatesTo } of [...accepted, ...(await tx.scan('outbox'))]) {
+  const acceptedMessages = await tx.scan('accepted', { first: [sinceMs] })
+  const deletedIds = new Set<string | undefined>()
+  for (const { to, relatesTo } of [...acceptedMessages, ...(await tx.scan('outbox'))]) {
     if (relatesTo?.relation === Relation.DELETION)
-      deleted.add((await findReferenced(tx, to, me, relatesTo))?.id)
+      deletedIds.add((await findReferenced(tx, to, me, relatesTo))?.id)
   }
-  for (const acceptance of accepted) {
-    const { acceptedAtMs: _, ...queued } = acceptance
-    const content = await currentContent(tx, me, acceptance)
+  for (const message of acceptedMessages) {
+    const { acceptedAtMs: _, ...row } = message
+    const content = await currentContent(tx, me, message)
     // If a message's deletion will also be sent, resend the message first with an empty body. A
     // group rejects a deletion whose target message was lost in the restore.
-    if (!content || (content.type === 'deleted' && !deleted.has(queued.id))) continue
-    tx.put('outbox', { ...queued, ...encodeBody(content), isResend: true })
+    if (!content || (content.type === 'deleted' && !deletedIds.has(row.id))) continue
+    tx.put('outbox', { ...row, ...encodeBody(content), isResend: true })
   }
   // The restore may also have lost the files of unconfirmed messages, so upload them again.
   for (const { to, sortKey, kind, relatesTo } of await tx.scan('outbox')) {

@@ -2,9 +2,9 @@
  * Sans-I/O state machine for one connection: frames and timestamps go in, effects come out.
  *
  * It preserves the order within each conversation, and retries each message with the same id until
- * it gets a final response. See docs/PROTOCOL.md for the sending rules. Every connection uses new
- * producer ids, which is always safe. Times are milliseconds since the Unix epoch on the device's
- * clock.
+ * it gets a final response. See docs/PROTOCOL.md for the sending rules. Every connection generates
+ * new producer ids; the protocol allows this at any time. Times are milliseconds since the Unix
+ * epoch on the device's clock.
  */
 
 import { create } from '@bufbuild/protobuf'
@@ -45,17 +45,23 @@ export interface OutgoingMessage {
   body: Uint8Array
   relatesTo?: Reference
   /**
-   * Time of the first attempt, on the server's clock. Retries keep it, unless it is in the future.
+   * Time of the first attempt, on the server's clock. Retries reuse it unless it is in the future.
    */
   sentAtMs?: number
-  /** Ref of an already accepted message. If set, this is only a status query. */
+  /**
+   * Ref of an already accepted message. If set, this is a query for the status of that message, and
+   * nothing is sent to the recipient.
+   */
   statusOf?: Cursor
   /**
    * Whether this message is being resent because the server was restored from a backup after
    * accepting it.
    */
   isResend?: boolean
-  /** For a resent group message: the last member removal before it was first accepted. */
+  /**
+   * For a resent group message: the position of the group's last member removal when the message
+   * was first accepted.
+   */
   lastRemoval?: Cursor
 }
 
@@ -65,7 +71,7 @@ export interface SessionParams {
   device: number
   key: Uint8Array
   cursor?: Cursor
-  /** The last seq before each jump of the cursor, newest first. */
+  /** See `Metadata.seqsBeforeJumps`. */
   seqsBeforeJumps?: number[]
   /** The epoch of this client's first session. */
   epoch?: Epoch
@@ -74,8 +80,8 @@ export interface SessionParams {
 /** An action for the session's caller to perform. */
 export type Effect =
   | { type: 'write'; frame: ClientFrame }
-  /** Store the send times of these messages, then call `stamped`. */
-  | { type: 'stamp'; to: string; messages: OutgoingMessage[] }
+  /** Store the send times of these messages, then call `handleSendTimesStored`. */
+  | { type: 'store-send-times'; to: string; messages: OutgoingMessage[] }
   | { type: 'opened'; welcome: Welcome }
   | { type: 'response'; message: OutgoingMessage; response: SendResponse }
   /** Store these entries, then call `acknowledge`. */
@@ -83,7 +89,7 @@ export type Effect =
   | { type: 'acknowledged'; cursor: Cursor }
   /** Store these receipts, then call `acknowledgeReceipts`. */
   | { type: 'receipts'; receipts: Receipts }
-  /** The final response to a read mark. */
+  /** The server has given its final response to a read mark. */
   | { type: 'read'; from: string; upTo: Cursor }
   | { type: 'ephemeral'; event: EphemeralEvent }
   /**
@@ -93,11 +99,11 @@ export type Effect =
   | { type: 'ended'; goodbye?: Goodbye }
 
 /**
- * Flow control window. It must be small enough for a slow network to deliver within 30 s, after
- * which the server closes the session.
+ * Flow control window. A slow network must be able to deliver a full window within 30 s, or the
+ * server closes the session.
  */
 const WINDOW_BYTES = 128n * 1024n
-/** The server is pinged after this long without a frame. */
+/** The server is pinged if no frame has arrived for this long. */
 const IDLE_PING_MS = 20_000
 /** The connection is considered dead if a ping gets no response within this time. */
 const PONG_TIMEOUT_MS = 10_000
@@ -111,9 +117,10 @@ const BACKOFF_MS = { first: 250, max: 30_000 }
 const CLOCK_AHEAD_MAX_MS = 60_000
 
 /** Send queue for one recipient. */
-class Lane {
-  queued: OutgoingMessage[] = []
+class SendQueue {
+  unsent: OutgoingMessage[] = []
   inFlight: OutgoingMessage[] = []
+  /** Position of the next message under the current producer id. */
   position = 1
   /**
    * Set after a retryable rejection. The server then rejects all following messages, so nothing is
@@ -121,27 +128,30 @@ class Lane {
    */
   isPaused = false
   /** Set while send times are being stored. Later messages wait. */
-  isStamping = false
+  isStoringSendTimes = false
+  /** End of the current backoff, or 0 if there is none. */
   resumesAtMs = 0
+  /** Number of consecutive backoffs. */
   rejections = 0
 
   constructor(public producerId: bigint) {}
 
   add(message: OutgoingMessage): void {
-    this.queued.splice(
-      this.queued.findLastIndex((other) => other.sortKey < message.sortKey) + 1,
+    this.unsent.splice(
+      this.unsent.findLastIndex((other) => other.sortKey < message.sortKey) + 1,
       0,
       message,
     )
   }
 }
 
+/** The client side of one session. The caller performs the returned effects. */
 export class Session {
-  readonly #lanes = new Map<string, Lane>()
+  readonly #queues = new Map<string, SendQueue>()
   readonly #params: SessionParams
   readonly #random: () => bigint
   #welcome?: { welcome: Welcome; receivedAtMs: number }
-  #inFlight = 0
+  #inFlightCount = 0
   #lastReceivedAtMs: number
   #pingedAtMs?: number
 
@@ -176,7 +186,7 @@ export class Session {
 
   /** Queues messages. They are sent as soon as the server's in-flight limits allow. */
   send(messages: OutgoingMessage[], nowMs: number): Effect[] {
-    for (const message of messages) this.#lane(message.to).add(message)
+    for (const message of messages) this.#queueFor(message.to).add(message)
     return this.#flush(nowMs)
   }
 
@@ -184,8 +194,8 @@ export class Session {
    * Resumes sending to `to` once the send times are stored. `messages` omits any that were deleted
    * in the meantime.
    */
-  stamped(to: string, messages: OutgoingMessage[], nowMs: number): Effect[] {
-    this.#lane(to).isStamping = false
+  handleSendTimesStored(to: string, messages: OutgoingMessage[], nowMs: number): Effect[] {
+    this.#queueFor(to).isStoringSendTimes = false
     return this.send(messages, nowMs)
   }
 
@@ -194,12 +204,14 @@ export class Session {
     return write({ case: 'ack', value: create(AckSchema, { cursor: toWire(cursor) }) })
   }
 
+  /** Acknowledges that all receipts up to `revision` are stored. */
   acknowledgeReceipts(revision: bigint): Effect {
     return write({ case: 'receiptAck', value: { revision } })
   }
 
   /**
-   * Marks the conversation with `from` as read up to a message that this device has acknowledged.
+   * Reports that the user has read the conversation with `from` up to `upTo`. This device must
+   * already have acknowledged that position.
    */
   markRead(from: string, upTo: Cursor, messageRef?: Cursor): Effect {
     return write({
@@ -220,6 +232,7 @@ export class Session {
     })
   }
 
+  /** Handles a frame from the server. */
   receive({ frame }: ServerFrame, nowMs: number): Effect[] {
     this.#lastReceivedAtMs = nowMs
     this.#pingedAtMs = undefined
@@ -238,8 +251,8 @@ export class Session {
         return [{ type: 'acknowledged', cursor: fromWire(frame.value.cursor) }]
       case 'read': {
         const { from, upTo, error } = frame.value
-        // After a retryable rejection, the mark is resent with the chat's next mark or in the next
-        // session.
+        // After a retryable rejection, do nothing: the chat's next read mark or the next session
+        // makes up for it.
         return upTo && !error?.retryable ? [{ type: 'read', from, upTo: fromWire(upTo) }] : []
       }
       case 'ephemeral':
@@ -255,7 +268,8 @@ export class Session {
   }
 
   /**
-   * Estimates the server's time once the session is open. The device's clock may jump backwards.
+   * Estimates the server's time, or returns `nowMs` if the session is not open yet. The elapsed
+   * time is clamped to zero because the device's clock may jump backward.
    */
   serverTimeMs(nowMs: number): number {
     return this.#welcome
@@ -269,7 +283,7 @@ export class Session {
     return write({ case: 'ping', value: { nonce: 1n } })
   }
 
-  /** Call this at `nextTimerAtMs`. */
+  /** Handles expired timeouts and backoffs. Call it at the time that `nextTimerAtMs` returns. */
   handleTimer(nowMs: number): Effect[] {
     if (this.#pingedAtMs !== undefined && nowMs >= this.#pingedAtMs + PONG_TIMEOUT_MS) {
       return [{ type: 'ended' }]
@@ -280,15 +294,16 @@ export class Session {
     return effects
   }
 
+  /** Returns the time at which `handleTimer` must be called next. */
   nextTimerAtMs(): number {
-    const due =
+    const keepAliveAtMs =
       this.#pingedAtMs === undefined
         ? this.#lastReceivedAtMs + IDLE_PING_MS
         : this.#pingedAtMs + PONG_TIMEOUT_MS
-    const paused = [...this.#lanes.values()].filter(
-      (lane) => lane.queued.length > 0 && !lane.isPaused && lane.resumesAtMs > 0,
+    const queuesInBackoff = [...this.#queues.values()].filter(
+      (queue) => queue.unsent.length > 0 && !queue.isPaused && queue.resumesAtMs > 0,
     )
-    return Math.min(due, ...paused.map((lane) => lane.resumesAtMs))
+    return Math.min(keepAliveAtMs, ...queuesInBackoff.map((queue) => queue.resumesAtMs))
   }
 
   #handleWelcome(welcome: Welcome, nowMs: number): Effect[] {
@@ -299,38 +314,43 @@ export class Session {
   }
 
   #handleSendResponse(response: SendResponse, nowMs: number): Effect[] {
-    const lane = this.#lanes.get(response.to)
-    const index = lane?.inFlight.findIndex((message) => message.id === response.id) ?? -1
-    const message = lane?.inFlight[index]
-    if (!lane || !message) return []
+    const queue = this.#queues.get(response.to)
+    const index = queue?.inFlight.findIndex((message) => message.id === response.id) ?? -1
+    const message = queue?.inFlight[index]
+    if (!queue || !message) return []
     // Reconnect to get a fresh reading of the server's clock.
     if (response.error?.code === Code.CLOCK_AHEAD) return [{ type: 'ended' }]
-    lane.inFlight.splice(index, 1)
-    this.#inFlight -= 1
+    queue.inFlight.splice(index, 1)
+    this.#inFlightCount -= 1
     const effects: Effect[] = []
     if (response.status === Status.REJECTED && response.error?.retryable) {
-      this.#requeue(lane, response, message, nowMs)
+      this.#requeue(queue, response, message, nowMs)
     } else {
-      lane.rejections = 0
+      queue.rejections = 0
       effects.push({ type: 'response', message, response })
     }
-    if (lane.isPaused && lane.inFlight.length === 0) {
-      lane.isPaused = false
-      lane.producerId = this.#random()
-      lane.position = 1
+    if (queue.isPaused && queue.inFlight.length === 0) {
+      queue.isPaused = false
+      queue.producerId = this.#random()
+      queue.position = 1
     }
     return [...effects, ...this.#flush(nowMs)]
   }
 
-  /** Requeues a rejected message and pauses its lane. */
-  #requeue(lane: Lane, { error }: SendResponse, message: OutgoingMessage, nowMs: number): void {
-    if (!lane.isPaused) {
-      lane.isPaused = true
-      const backoffMs = Math.min(BACKOFF_MS.first * 2 ** lane.rejections, BACKOFF_MS.max)
-      lane.rejections += 1
-      lane.resumesAtMs = nowMs + Math.max(backoffMs, Number(error?.retryAfterMs ?? 0n))
+  /** Requeues a rejected message and pauses its queue. */
+  #requeue(
+    queue: SendQueue,
+    { error }: SendResponse,
+    message: OutgoingMessage,
+    nowMs: number,
+  ): void {
+    if (!queue.isPaused) {
+      queue.isPaused = true
+      const backoffMs = Math.min(BACKOFF_MS.first * 2 ** queue.rejections, BACKOFF_MS.max)
+      queue.rejections += 1
+      queue.resumesAtMs = nowMs + Math.max(backoffMs, Number(error?.retryAfterMs ?? 0n))
     }
-    lane.add(message)
+    queue.add(message)
   }
 
   /** Sends every message that is ready. */
@@ -338,47 +358,49 @@ export class Session {
     if (!this.#welcome) return []
     const { welcome } = this.#welcome
     const serverTimeMs = this.serverTimeMs(nowMs)
-    return [...this.#lanes.values()].flatMap((lane) => {
-      if (nowMs >= lane.resumesAtMs) lane.resumesAtMs = 0
-      return lane.isPaused || lane.isStamping || lane.resumesAtMs > 0
+    return [...this.#queues.values()].flatMap((queue) => {
+      if (nowMs >= queue.resumesAtMs) queue.resumesAtMs = 0
+      return queue.isPaused || queue.isStoringSendTimes || queue.resumesAtMs > 0
         ? []
-        : this.#drain(lane, welcome, serverTimeMs)
+        : this.#drain(queue, welcome, serverTimeMs)
     })
   }
 
   #drain(
-    lane: Lane,
+    queue: SendQueue,
     { inFlightMax, conversationInFlightMax, bodyBytesMax }: Welcome,
     serverTimeMs: number,
   ): Effect[] {
-    const laneMax = conversationInFlightMax || inFlightMax
-    const isStamped = ({ sentAtMs = Infinity }: OutgoingMessage): boolean =>
+    const perRecipientMax = conversationInFlightMax || inFlightMax
+    const hasValidSendTime = ({ sentAtMs = Infinity }: OutgoingMessage): boolean =>
       sentAtMs <= serverTimeMs + CLOCK_AHEAD_MAX_MS
     const effects: Effect[] = []
-    while (this.#inFlight < inFlightMax && lane.inFlight.length < laneMax) {
-      const message = lane.queued[0]
+    while (this.#inFlightCount < inFlightMax && queue.inFlight.length < perRecipientMax) {
+      const message = queue.unsent[0]
       if (!message) break
-      if (!isStamped(message)) {
-        lane.isStamping = true
-        const messages = lane.queued
-          .splice(0, laneMax)
-          .map((queued) => (isStamped(queued) ? queued : { ...queued, sentAtMs: serverTimeMs }))
-        return [...effects, { type: 'stamp', to: message.to, messages }]
+      if (!hasValidSendTime(message)) {
+        queue.isStoringSendTimes = true
+        const messages = queue.unsent
+          .splice(0, perRecipientMax)
+          .map((candidate) =>
+            hasValidSendTime(candidate) ? candidate : { ...candidate, sentAtMs: serverTimeMs },
+          )
+        return [...effects, { type: 'store-send-times', to: message.to, messages }]
       }
-      lane.queued.shift()
+      queue.unsent.shift()
       effects.push(
-        message.body.length > bodyBytesMax ? rejectTooLarge(message) : this.#write(lane, message),
+        message.body.length > bodyBytesMax ? rejectTooLarge(message) : this.#write(queue, message),
       )
     }
     return effects
   }
 
-  #write(lane: Lane, message: OutgoingMessage): Effect {
+  #write(queue: SendQueue, message: OutgoingMessage): Effect {
     const { id, to, kind, body, relatesTo, sentAtMs = 0, statusOf } = message
-    lane.inFlight.push(message)
-    this.#inFlight += 1
+    queue.inFlight.push(message)
+    this.#inFlightCount += 1
     if (statusOf) return write({ case: 'send', value: { id, to, statusOf: toWire(statusOf) } })
-    const position = BigInt(lane.position++)
+    const position = BigInt(queue.position++)
     const lastRemoval = message.lastRemoval && toWire(message.lastRemoval)
     return write({
       case: 'send',
@@ -389,17 +411,17 @@ export class Session {
         body,
         relatesTo,
         lastRemoval,
-        producerId: lane.producerId,
+        producerId: queue.producerId,
         position,
         sentAtMs: BigInt(sentAtMs),
       },
     })
   }
 
-  #lane(to: string): Lane {
-    const lane = this.#lanes.get(to) ?? new Lane(this.#random())
-    this.#lanes.set(to, lane)
-    return lane
+  #queueFor(to: string): SendQueue {
+    const queue = this.#queues.get(to) ?? new SendQueue(this.#random())
+    this.#queues.set(to, queue)
+    return queue
   }
 }
 
@@ -407,11 +429,11 @@ export function fromWire({ incarnation, seq }: WireCursor): Cursor {
   return { incarnation: Number(incarnation), seq: Number(seq) }
 }
 
-/** Whether `messageRef` is at or before `mark`. */
-export function covers(mark: Cursor, messageRef: Cursor): boolean {
-  return mark.incarnation === messageRef.incarnation
-    ? mark.seq >= messageRef.seq
-    : mark.incarnation > messageRef.incarnation
+/** Whether `position` is at or before `upTo`. */
+export function covers(upTo: Cursor, position: Cursor): boolean {
+  return upTo.incarnation === position.incarnation
+    ? upTo.seq >= position.seq
+    : upTo.incarnation > position.incarnation
 }
 
 export function toWire({ incarnation, seq }: Cursor): WireCursor {

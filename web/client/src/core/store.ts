@@ -21,8 +21,9 @@ export interface Chat {
   unread: number
   /** Position of the last incoming message. */
   lastIncoming?: ReadPosition
-  /** Sort key up to which the server has confirmed the read mark. */
+  /** Sort key of the last message that the server has confirmed as read. */
   readUpTo?: number
+  /** Text that the user has typed but not sent. */
   draft?: string
   isPinned?: boolean
   isMuted?: boolean
@@ -33,7 +34,7 @@ export interface Chat {
    * Sort key of this device's last reaction, edit or deletion. Those are not stored as messages.
    */
   lastRevisionKey?: number
-  /** The stranger who added this user to the group. */
+  /** Id of the non-contact who added this user to the group. */
   addedBy?: string
   /** Whether only admins may post in this group. */
   onlyAdminsPost?: boolean
@@ -42,19 +43,20 @@ export interface Chat {
   /** Whether this user has sent a message in this chat. */
   hasSentMessage?: boolean
   /**
-   * Whether this is a pending message request: a stranger sent a message or added this user to the
-   * group.
+   * Whether this is a pending message request: a non-contact sent a message or added this user to
+   * the group.
    */
   isMessageRequest?: boolean
   /** Whether the user is no longer a member of the group. */
   hasLeft?: boolean
 }
 
-/** The position that a read mark refers to. */
+/** The position of an incoming message, as needed to report it as read. */
 export interface ReadPosition {
   sortKey: number
+  /** Position in this user's queue. */
   queuePosition: Cursor
-  /** For a group message, its ref within the group. */
+  /** For a group message, its position within the group. */
   messageRef?: Cursor
 }
 
@@ -68,8 +70,8 @@ export type ReceiptType = 'delivered' | 'read' | 'expired'
 export type DeliveryStatus =
   | { type: 'queued' | 'accepted' | ReceiptType }
   /**
-   * A device that has since been removed may have sent the message. It is never resent
-   * automatically.
+   * This device was removed from its account before the server responded, so the message may or may
+   * not have been accepted. It is never resent automatically.
    */
   | { type: 'unknown' }
   /** `code` is a protocol `Code`. */
@@ -80,7 +82,10 @@ export type Content =
   | { type: 'text'; text: string }
   | { type: 'file'; file: FileInfo; text: string }
   | { type: 'deleted'; isBySelf?: boolean }
-  /** The message was edited or deleted before this device received it. The revision follows. */
+  /**
+   * The message was edited or deleted before this device received it. The edit or deletion follows
+   * in the queue.
+   */
   | { type: 'redacted' }
   /** A message kind that only a newer client can display. */
   | { type: 'unknown' }
@@ -88,8 +93,8 @@ export type Content =
   | { type: 'group'; change: GroupChange }
   /**
    * Messages that this device will never receive, because they expired or were evicted from a full
-   * queue. With `isRollback`, the server went back to an older state and it is unknown whether
-   * messages are missing. Only in `SYSTEM_CHAT`.
+   * queue. With `isRollback`, the server was rolled back to an earlier state, so messages may or
+   * may not be missing. Only in `SYSTEM_CHAT`.
    */
   | { type: 'gap'; isRollback?: boolean }
   /** A change to this user's account. Only in `SYSTEM_CHAT`. */
@@ -99,8 +104,8 @@ export type Content =
 export interface AccountChange {
   type: 'device-added' | 'device-removed' | 'lock-set' | 'lock-removed' | 'signed-in-again'
   /**
-   * Name of the device that was added or removed, or that changed the lock. Empty if an
-   * administrator made the change.
+   * Name of the device that was added or removed, or that changed the registration lock. Empty if
+   * an administrator made the change.
    */
   device: string
 }
@@ -109,7 +114,7 @@ export interface AccountChange {
 export interface FileInfo {
   /** Id of the user who uploaded the file. */
   owner: string
-  /** Empty until the upload is complete. */
+  /** The file's id on the server. Empty until the upload is complete. */
   id: string
   name: string
   /** MIME type, such as `image/jpeg`. */
@@ -117,7 +122,7 @@ export interface FileInfo {
   sizeBytes: number
   /** SHA-256 of the content. */
   digest?: Uint8Array
-  /** A small JPEG. */
+  /** A small JPEG to display until the file is downloaded. */
   thumbnail?: Uint8Array
   /** Image dimensions in pixels. Either both or neither are set. */
   width?: number
@@ -139,10 +144,13 @@ export interface FileContent {
 export interface Transfer {
   chat: string
   sortKey: number
-  /** `release`: this device no longer needs the file. `cancel`: its message was never sent. */
+  /**
+   * `release` notifies the server that this device no longer needs the file. `cancel` deletes an
+   * upload whose message was never sent.
+   */
   type: 'upload' | 'download' | 'release' | 'cancel'
   owner: string
-  /** Unset until the upload has started. */
+  /** The file's id on the server. Unset until the upload has started. */
   id?: string
   /** The message that the file replies to. */
   relatesTo?: RelatesTo
@@ -178,14 +186,18 @@ export interface Message {
    */
   sentAtMs?: number
   content: Content
-  /** Position in the recipient's queue or in the group. Replies and revisions refer to it. */
+  /**
+   * Position in the recipient's queue or in the group. Replies, reactions, edits and deletions use
+   * it to identify this message.
+   */
   messageRef?: Cursor
   /** Position in this user's queue. Unset for notices and for messages sent by this device. */
   queuePosition?: Cursor
   /** Set only for outgoing messages. */
   status?: DeliveryStatus
   /**
-   * Receipts were missed, so this outgoing message may have expired. Watermarks do not apply to it.
+   * Whether this outgoing message may have expired unnoticed, because this device missed some
+   * receipts. While set, cumulative receipts (watermarks) do not change its status.
    */
   isStatusUnknown?: boolean
   /** Group members who did not get this outgoing message because their queues were full. */
@@ -193,11 +205,11 @@ export interface Message {
   isEdited?: boolean
   /** The quoted message. Its content is not copied, so deleting it also removes the quote. */
   reply?: { author: string; sortKey?: number }
-  /** Emoji by user id. */
+  /** Reaction emoji, keyed by the id of the user who reacted. */
   reactions?: Record<string, string>
 }
 
-/** Index from message ref to message. */
+/** A row of the index that maps message refs to stored messages. */
 export interface MessageRefRow {
   chat: string
   /** 1 for refs in the peer's queue; 0 for refs in this user's queue and in groups. */
@@ -205,7 +217,7 @@ export interface MessageRefRow {
   incarnation: number
   seq: number
   sortKey?: number
-  /** Revisions that arrived before the message's send response. */
+  /** Reactions, edits and deletions that arrived before the message's send response. */
   pendingRevisions?: Revision[]
 }
 
@@ -238,7 +250,10 @@ export interface ReceiptRange {
 /** A message that the server has not responded to yet. */
 export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
   relatesTo?: RelatesTo
-  /** The target as it was before this revision, for rolling back on rejection. */
+  /**
+   * For a reaction, edit or deletion: the target message before the change, kept so that the change
+   * can be rolled back if the server rejects it.
+   */
   original?: Message
 }
 
@@ -248,13 +263,13 @@ export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
  */
 export interface AcceptedMessage
   extends Pick<OutboxRow, 'to' | 'sortKey' | 'id' | 'sentAtMs' | 'relatesTo' | 'lastRemoval'> {
-  /** When the response arrived, on the server's clock. */
+  /** When the response arrived, in milliseconds since the Unix epoch on the server's clock. */
   acceptedAtMs: number
 }
 
 /**
- * Detects redelivered messages. Ids may be reused after a week, so the send time is part of the
- * key.
+ * A record of a received message, used to detect redelivery. Ids may be reused after a week, so the
+ * send time is part of the key.
  */
 export interface DedupEntry {
   sentAtMs: number
@@ -275,7 +290,7 @@ export interface Account {
   deviceName: string
 }
 
-/** Single values, by name. */
+/** The values in the `metadata` table, keyed by name. */
 export interface Metadata {
   account: Account
   /** Key of the device being added. A retry must use the same key. */
@@ -288,7 +303,10 @@ export interface Metadata {
   previousCursor: Cursor
   /** Set once the server reports that this device was removed from its account. */
   isRemoved: true
-  /** The last seq before each jump of the cursor, newest first. */
+  /**
+   * The last seq received before each jump, newest first. A jump is the large range of seqs that
+   * the server skips after a recovery or restore.
+   */
   seqsBeforeJumps: number[]
   /** The cluster's restores, as of this device's last session. */
   restores: { id: string; backupMs: number }[]
@@ -312,7 +330,10 @@ export interface CachedProfile {
   isNameAmbiguous?: boolean
   /** When the profile was fetched, in milliseconds since the Unix epoch. */
   fetchedAtMs: number
-  /** Whether this user has messaged them, accepted them, or has them in the contact list. */
+  /**
+   * Whether this user has messaged them, accepted their message request, or added them as a
+   * contact.
+   */
   isContact?: boolean
   /** Whether this user has blocked them. */
   isBlocked?: boolean
@@ -325,8 +346,8 @@ export interface CachedProfile {
   /** Whether they can see this user's presence. Unset until that is first granted. */
   isSubscriber?: boolean
   /**
-   * The four presence flags may be outdated, because the queue had a gap or a restore rolled back
-   * changes.
+   * Whether the four presence flags above may be outdated, because the queue had a gap or a restore
+   * rolled back changes.
    */
   isStale?: boolean
 }
@@ -376,11 +397,13 @@ export interface KeyRange {
   limit?: number
 }
 
+/** Read access to the store within one transaction. */
 export interface ReadTransaction {
   get<T extends Table>(table: T, key: Key): Promise<Tables[T] | undefined>
   scan<T extends Table>(table: T, range?: KeyRange): Promise<Tables[T][]>
 }
 
+/** Read and write access to the store. Write errors surface by the time of the commit. */
 export interface WriteTransaction extends ReadTransaction {
   put<T extends Table>(table: T, row: Tables[T]): void
   delete(table: Table, key: Key): void
@@ -395,6 +418,7 @@ export interface Store {
   close(): void
 }
 
+/** Returns a metadata value, or `undefined` if it is not set. */
 export async function getMetadata<Name extends keyof Metadata>(
   tx: ReadTransaction,
   name: Name,
@@ -403,6 +427,7 @@ export async function getMetadata<Name extends keyof Metadata>(
   return row?.value as Metadata[Name] | undefined
 }
 
+/** Sets a metadata value. */
 export function setMetadata<Name extends keyof Metadata>(
   tx: WriteTransaction,
   name: Name,
@@ -415,14 +440,14 @@ export function setMetadata<Name extends keyof Metadata>(
 export const SYSTEM_CHAT = '~roost'
 
 /**
- * Contact group of the users from whom this user hides their presence. It is stored on the server
- * so that all devices honor it.
+ * Name of the contact group whose members may not see this user's presence. It is stored on the
+ * server so that all devices honor it.
  */
 export const PRESENCE_HIDDEN = 'Presence hidden'
 
 /**
- * Whether a group must be accepted like a message request. Groups created by an application's
- * backend do not need consent.
+ * Whether `id` is a group that the user must accept, like a message request. Groups created by an
+ * application's backend do not need consent.
  */
 export const needsConsent = (id: string): boolean => isGroup(id) && !id.startsWith('group.app.')
 
@@ -445,8 +470,9 @@ export async function updateProfile(
   tx.put('profiles', { id, name: '', fetchedAtMs: 0, ...(await tx.get('profiles', id)), ...patch })
 }
 
-/** Whether a write failed because storage is full. 13 is `SQLITE_FULL`. */
+/** Whether `error` means that a write failed because storage is full. */
 export function isStoreFull(error: unknown): boolean {
   const { name, errcode } = Object(error) as { name?: string; errcode?: number }
+  // 13 is SQLITE_FULL.
   return name === 'QuotaExceededError' || errcode === 13
 }
